@@ -1,7 +1,7 @@
-// These messages copy blocks between nodes, since wire version 2 (docs/wire.md):
-//   1. A node reports an ReplicaCandidate for a block that may need another replica.
-//   2. The master sends an Order to the destination that it chooses.
-//   3. The destination sends a Pull to the source, commits the block, and reports OrderDone.
+// These messages copy blocks between nodes (docs/wire.md, since version 2):
+//   1. Node A tells the master that a block may need another replica (ReplicaCandidate).
+//   2. The master tells node B to copy the block (Order).
+//   3. B fetches the block from A (Pull), stores it, and tells the master (OrderDone).
 #pragma once
 
 #include <array>
@@ -15,12 +15,12 @@
 
 namespace kvstore::wire {
 
-// One node report proposes at most this many blocks for replication.
+// In one report to the master, a node lists at most this many blocks that may need another replica.
 inline constexpr uint32_t kCandidatesMax = 2048;
 // One message lists at most this many recently accessed blocks.
 inline constexpr uint32_t kUsesMax = 16384;
 inline constexpr uint32_t kOrderKeysMax = 1024;
-// One message carries at most this many orders to copy blocks between nodes.
+// In one message, the master gives a node at most this many requests to copy blocks.
 inline constexpr uint32_t kOrdersMax = 1 << 16;
 
 enum class CopyReason : uint8_t { kRepair, kDrain, kHot, kRequest };
@@ -31,7 +31,7 @@ inline constexpr std::array<const char*, kCopyReasons> kCopyReasonNames{"repair"
 // Route says how a peer must interpret a node's advertised address.
 enum class Route : uint8_t {
   kDirect,
-  // The node runs on the master's host, so peers combine the master's address with the node's port.
+  // The node runs on the master's host. Peers connect to the node's port at the master's address.
   kAtMaster,
   kOwnHost,  // The node listens on loopback, so only its own host can reach it.
 };
@@ -42,10 +42,11 @@ struct NodeState {
   uint32_t number = 0;
   NodeLoad load;
   Route route = Route::kDirect;
-  // These counters give the bytes copied to this node from other nodes since it started, one per
-  // CopyReason.
+  // `copied_bytes` counts the bytes that this node has copied from other nodes since it started. It
+  // is indexed by CopyReason.
   std::array<uint64_t, kCopyReasons> copied_bytes{};
-  // The master fills in this count, because a node does not know how many replicas its blocks have.
+  // This field counts the node's blocks that have too few replicas. The master fills it in, because
+  // a node does not know what other nodes hold.
   uint64_t under_replicated_blocks = 0;
   uint64_t disk_capacity_bytes = 0;
   uint32_t disks_off = 0;
@@ -58,7 +59,7 @@ struct NodeState {
 
 // ---- between a node and the master --------------------------------------------------------------
 
-// With an ReplicaCandidate, a node tells the master that one of its blocks may need another replica.
+// A node sends a ReplicaCandidate to tell the master that a block may need another replica.
 struct ReplicaCandidate {
   BlockKey key;
   uint64_t bytes = 0;
@@ -78,14 +79,14 @@ struct UsedBlock {
 struct HotBlock {
   BlockKey key;
   uint64_t bytes = 0;
-  // `reader` identifies the host that reads the block often. Zero stands for the combined reads of
-  // all hosts.
+  // `reader` identifies the host that reads the block often. Zero means that the reads of all
+  // remote hosts together made the block hot.
   uint64_t reader = 0;
   void fields(auto& c) { c(key)(bytes)(reader); }
 };
 struct OrderDone {
   uint64_t order = 0;
-  uint32_t copied = 0;  // This many blocks were copied.
+  uint32_t copied = 0;  // `copied` is the number of blocks that the node fetched and stored.
   // If true, the node could not copy all the requested blocks, and a retry may help.
   bool failed = false;
   void fields(auto& c) { c(order)(copied)(failed); }
@@ -97,7 +98,8 @@ struct CopyDelta {
   // draining.
   uint32_t drain = 0;
   uint64_t hot_room_bytes = 0;
-  // `scan` is the id of the replica scan that found the blocks in `candidates`.
+  // The master asks a node to scan for blocks that may need another replica. The node echoes that
+  // request's id in `scan` when it sends the results.
   uint64_t scan = 0;
   std::vector<ReplicaCandidate> candidates;
   bool scan_ends = false;
@@ -112,7 +114,8 @@ struct CopyDelta {
   bool uses_lost = false;
   // If true, draining the node moves its blocks on SSD as well as those in DRAM.
   bool drains_all = false;
-  // This number identifies the current dry run of draining the node, or is zero if there is none.
+  // An operator can ask which blocks would be lost without this node (a dry run of a drain).
+  // `dry_run` is the id of that request, or zero if there is none.
   uint32_t dry_run = 0;
   void fields4(auto& c) {
     c.list(used, kUsesMax, 52)(uses_lost)(drains_all)(dry_run);
@@ -123,13 +126,14 @@ struct CopyDelta {
 struct Order {
   uint64_t id = 0;
   CopyReason reason = CopyReason::kRepair;
-  std::string source;  // The destination pulls from the node at this address.
+  std::string source;  // `source` is the address of the node to copy the blocks from.
   Route route = Route::kDirect;
-  // This is the source node's expected epoch, which changes whenever that node restarts.
+  // A node picks a new random id, its epoch, each time it starts. `epoch` is the id that the source
+  // node is expected to have.
   uint64_t epoch = 0;
   std::vector<BlockKey> keys;
-  // If the source node has several addresses, they are listed here. Reported::fields3() encodes
-  // this field.
+  // `paths` lists the source node's addresses, if it has several. The enclosing message serializes
+  // this field, in Reported::fields3().
   std::vector<std::string> paths{};
   void fields(auto& c) {
     c(id)(reason, kCopyReasons)(source, 1024)(route, kRoutes)(epoch).list(keys);
@@ -138,8 +142,8 @@ struct Order {
 enum class DrainStage : uint8_t { kNone, kRunning, kDone, kNoDestination, kNoMaster, kFailed };
 struct DrainProgress {
   DrainStage stage = DrainStage::kNone;
-  uint64_t moved = 0;  // This many blocks have been copied to other nodes.
-  uint64_t left = 0;   // This many blocks still have too few replicas on other nodes.
+  uint64_t moved = 0;  // `moved` is the number of blocks copied off the draining node so far.
+  uint64_t left = 0;  // `left` is the number of this node's blocks that still need another replica.
   // `only_here` is the number of blocks whose only replica is on the draining node, as of the last
   // count.
   uint64_t only_here = 0;
@@ -149,31 +153,34 @@ struct DrainProgress {
 };
 // DryRun counts the blocks that the cluster would lose without a node (since wire version 4).
 struct DryRun {
-  // This number identifies the dry run. It stays zero until all blocks have been counted.
+  // `number` is zero while the master is still counting the node's blocks. Afterwards it is the id
+  // of the dry run that the node requested.
   uint32_t number = 0;
   uint64_t blocks = 0;  // The node holds this many blocks.
   uint64_t only_here = 0, only_here_bytes = 0;
-  // `young` is the number of blocks worth moving to another node. Such a block has no other
-  // replica, and is recent enough that the other node would keep it.
+  // `young` is the number of blocks that a drain should copy to other nodes. It excludes blocks so
+  // old that the other nodes would evict them.
   uint64_t young = 0;
-  // This is the number of blocks that have some replicas on other nodes, but not enough.
+  // This field counts the blocks that would survive without this node, but with too few replicas.
   uint64_t under_replicated_blocks = 0;
   void fields(auto& c) {
     c(number)(blocks)(only_here)(only_here_bytes)(young)(under_replicated_blocks);
   }
 };
 struct CopyInstructions {
-  // A new nonzero number tells the node to start scanning for blocks that may need another replica.
+  // To make a node scan for blocks that may need another replica, the master sets `scan` to a new
+  // id. Zero means no scan.
   uint64_t scan = 0;
-  // If true, the master only wants to count the node's blocks. Nothing will be copied, so the usual
-  // limit on the total size of the listed blocks does not apply.
+  // A node lists its blocks to the master in batches. If this flag is set, the blocks in a batch
+  // may have any total size. The master sets the flag for every scan.
   bool counts = false;
   bool wants_candidates = false;
-  // If true, blocks are being copied somewhere in the cluster, so even an idle node should report
-  // often. A node receives its copy orders only in the replies to its reports.
+  // If true, blocks are being copied in the cluster, so even an idle node should report often. The
+  // master can give a node work only when it replies to a report.
   bool busy = false;
   std::vector<Order> orders;
-  // If the node is being drained, this field reports the progress.
+  // `drain` reports the progress of draining this node. If the node is not draining, only
+  // `drain.left` is set, to the number of under-replicated blocks.
   DrainProgress drain;
   void fields(auto& c) {
     c(scan)(counts)(wants_candidates)(busy).list(orders, kOrdersMax, 26)(drain);
@@ -181,12 +188,14 @@ struct CopyInstructions {
   // If true, the node must list all its blocks, so that the master can count how many would be lost
   // without the node.
   bool scans_all = false;
-  // There is one entry for each block that the draining node has just reported. It is 1 if other
-  // nodes now hold that block.
+  // A draining node lists its blocks to the master in batches. `elsewhere` has one entry per block
+  // of the last batch: 1 if another healthy node holds the block, or else 0.
   std::vector<uint8_t> elsewhere{};
-  std::vector<UsedBlock> used{};  // Replicas of these blocks were accessed on other nodes.
-  // A full node evicts blocks once they have been idle for some time, its eviction age. This is the
-  // shortest eviction age in the cluster.
+  // Clients have accessed these blocks on other nodes. This node marks its own replicas as recently
+  // used too.
+  std::vector<UsedBlock> used{};
+  // A full node evicts blocks after they have been idle for some time. `eviction_age_min` is the
+  // shortest such time among all nodes.
   Nanos eviction_age_min = kNever;
   DryRun dry_run{};
   void fields4(auto& c) {
@@ -205,8 +214,8 @@ struct Pull {
   // The source node stops adding blocks to its reply once their total size reaches this limit.
   uint64_t bytes_max = 0;
   void fields(auto& c) { c.list(keys)(bytes_max); }
-  // If true, the source node must keep the blocks until the destination confirms with a Ping that
-  // it has stored them. Otherwise a block in transit could briefly be on neither node.
+  // If true, the receiving node will send a `Ping` once it has stored the blocks. The sending node
+  // keeps the blocks until then, so that they are always on at least one node.
   bool confirms = false;
   bool by_rdma = false;  // If true, the destination node can read the blocks by RDMA.
   void fields3(auto& c) { c(confirms)(by_rdma); }
@@ -221,11 +230,12 @@ struct CopiedBlock {
   Checksums parts;
   std::string text;
   Nanos age = 0;
-  uint16_t depth = 0;  // This is the block's position in the prompt that last accessed it.
+  uint16_t depth = 0;  // `depth` is the block's position in the prompt that last used it.
   uint8_t replicas = 1;
   bool kept = false;
-  // For a block that was removed and later stored again, this is the time since it was stored
-  // again. For other blocks it is zero.
+  // A node rejects copies of a recently removed block, so that replication cannot bring it back.
+  // But a client may have put the block again, and then the copy is valid. `put_again` is the time
+  // since that put, or zero if there was none.
   Nanos put_again = 0;
   Label label{};
   void fields(auto& c) {
@@ -236,13 +246,16 @@ struct CopiedBlock {
 // `Pulled` is the reply to a `Pull` request. Its payload is the concatenated bytes of the blocks.
 struct Pulled {
   static constexpr Type kType = Type::kPulled;
-  // `keys` is the number of requested keys that this reply answers, counted from the first.
+  // The requested blocks may not all fit in one reply. `keys` says how many of the request's keys
+  // the node has processed.
   uint32_t keys = 0;
   std::vector<CopiedBlock> blocks;
-  // The destination waits this long before its next pull, to respect the source's rate limit.
+  // A node limits the rate at which others copy its blocks. `pause` is how long the requester must
+  // wait before asking for more.
   Nanos pause = 0;
   void fields(auto& c) { c(keys).list(blocks, kBatchBlocksMax, 92)(pause); }
-  // With RDMA there is no payload, and the destination reads these extents of the source's pool.
+  // With RDMA, the reply carries no block data. The requester reads these byte ranges directly from
+  // the source node's memory.
   std::vector<Extent> extents{};
   void fields3(auto& c) { c.list(extents, kExtentsMax); }
 };
@@ -256,7 +269,9 @@ struct Drain {
   enum class Action : uint8_t { kLook, kBegin, kCancel };
   Action action = Action::kLook;
   void fields(auto& c) { c(action, static_cast<uint8_t>(Action::kCancel) + 1); }
-  bool dry_run = false;  // A dry run only counts the blocks that would be lost.
+  // If true, no blocks are moved. The request only counts the blocks that would be lost without
+  // this node.
+  bool dry_run = false;
   void fields4(auto& c) { c(dry_run); }
 };
 struct Draining {
@@ -278,7 +293,7 @@ struct Replicate {
 };
 struct Replicating {
   static constexpr Type kType = Type::kReplicating;
-  uint32_t ordered = 0;  // The master has ordered this many copies.
+  uint32_t ordered = 0;  // `ordered` is the number of block copies that the master has scheduled.
   std::string refusal;   // `refusal` is the error message, or empty if the request was accepted.
   void fields(auto& c) { c(ordered)(refusal); }
 };

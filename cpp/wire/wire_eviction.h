@@ -19,12 +19,13 @@ inline constexpr uint32_t kPromptTenantBytesMax = 256;
 // A Prompt holds the keys of one prefix match, starting at the prompt's first block.
 struct Prompt {
   std::vector<BlockKey> keys;
-  // If true, the prompt's last block was already cached at the time of the lookup.
+  // If true, the prompt's last block is already cached. A standby master sets this flag when it
+  // forwards the prompt to the leader. Only leaders older than wire version 4 read the flag.
   bool whole = false;
   void fields(auto& c) { c.list(keys)(whole); }
   uint32_t skip = 0;  // `skip` is the number of leading blocks that the client already has.
-  // If true, these blocks extend a prompt that was reported earlier, and keys[0] is the block just
-  // before the new ones.
+  // If true, `keys` continues a prompt that was reported earlier. keys[0] is then the last old
+  // block, and the new blocks follow it.
   bool extends = false;
   // If true, a cache hit needs the prompt's last blocks, as with sliding-window attention or Mamba.
   bool needs_tail = false;
@@ -42,10 +43,11 @@ struct EvictionHint {
 
 struct EvictionPlan {
   std::vector<EvictionHint> hints;  // Hints are listed oldest first.
-  // If false, the node evicts by plain LRU, and the two ages below are zero.
+  // If false, the node evicts by plain LRU, and `horizon` and `oldest` are zero.
   bool is_active = false;
   Nanos horizon = 0;  // Plain LRU would evict a block after it has been idle for this long.
-  Nanos oldest = 0;   // This is the age of the oldest block that the master knows.
+  // `oldest` is the longest idle time of any block that the eviction policy tracks.
+  Nanos oldest = 0;
   void fields(auto& c) { c.list(hints, kHintsMax, 33)(is_active)(horizon)(oldest); }
   // `gain_ppm` is how much the adaptive eviction policy improves the hit ratio over LRU, in parts
   // per million (since wire version 4).

@@ -19,17 +19,18 @@ inline constexpr uint32_t kSamplesMax = 1 << 17;
 // When recording a trace of lookups, the server buffers at most this many block ids.
 inline constexpr uint32_t kRecordedNamesMax = 1 << 20;
 inline constexpr uint32_t kCountedKeysMax = 2 * kBatchBlocksMax;
-// A list in Complaints names at most this many nodes.
+// Clients report the nodes that they have trouble with. Each such list has at most this many nodes.
 inline constexpr uint32_t kComplaintsMax = 4096;
 
 // An `Explain` request asks why a prompt's first missing block is not cached.
 struct Explain {
   static constexpr Type kType = Type::kExplain;
-  // In a request to a master, `keys` must start at the first missing block.
+  // `keys` holds the prompt's block keys. When asking a master, the client leaves out the cached
+  // prefix, so keys[0] is the first missing block.
   std::vector<BlockKey> keys;
   uint16_t ranks = 1;
-  // If true, the master's index is stale: the node that it lists for keys[0] does not have the
-  // block.
+  // If true, the master's index is stale. The index lists a node for keys[0], but that node told
+  // the client that it lacks the block.
   bool denied = false;
   void fields(auto& c) { c.list(keys)(ranks)(denied); }
 };
@@ -37,17 +38,17 @@ struct Explained {
   static constexpr Type kType = Type::kExplained;
   // The cached prefix has `blocks` blocks, of which `on_disk` are on the SSD tier.
   uint32_t blocks = 0, on_disk = 0;
-  Cause cause = Cause::kNotStored;  // The cause explains the first missing block.
-  // `departed` estimates how many of the missing blocks are not new to the store, for example
-  // because it has evicted them.
+  Cause cause = Cause::kNotStored;  // `cause` says why the first missing block is not cached.
+  // `departed` estimates how many of the missing blocks the store has seen before, such as blocks
+  // that it evicted or refused.
   uint32_t departed = 0;
   // The event that caused the miss, such as an eviction, happened this many nanoseconds ago. The
   // value is -1 if the time is unknown.
   int64_t ago = -1;
-  // The store can explain misses caused by evictions up to this many nanoseconds ago.
+  // `remembers` is how far back the store's history of evictions goes, in nanoseconds.
   int64_t remembers = 0;
-  // If true, some node is down or was lost recently, which may explain the miss. Tenants are not
-  // told whether that node held the block.
+  // If true, a node is down or was lost recently, which may explain the miss. A tenant must not
+  // learn which blocks that node held, so it gets only this hint.
   bool node_away = false;
   void fields(auto& c) {
     c(blocks)(on_disk)(cause, kNumCauses)(departed)(ago)(remembers)(node_away);
@@ -61,8 +62,8 @@ using UnreadBlocks = std::array<uint64_t, kNumUnread>;
 struct Looked {
   std::vector<BlockKey> keys;
   uint32_t hits = 0;  // The first `hits` keys were found.
-  // If true, the keys are a prompt's consecutive blocks, and count as one prefix match. If false,
-  // each key counts separately.
+  // If true, the keys are consecutive blocks of one prompt. If false, the statistics treat each key
+  // as a separate lookup.
   bool chain = true;
   // If true, the client could not reach some nodes, and treated their blocks as missing.
   bool cut_off = false;
@@ -80,10 +81,12 @@ struct PromptTokens {
   }
   bool operator==(const PromptTokens&) const = default;
 };
-// Complaints lists the nodes that clients have had trouble with, identified by their epochs.
+// Complaints lists the nodes that clients have had trouble with. Each node is identified by its
+// epoch, the random id that it picks at startup.
 struct Complaints {
   std::vector<uint64_t> unreachable;
-  std::vector<uint64_t> blocking;  // Clients have failed to remove blocks from these nodes.
+  // `blocking` lists the nodes that caused a client's remove or unpin request to fail.
+  std::vector<uint64_t> blocking;
   uint64_t failed_removals = 0;
   void fields(auto& c) {
     c.list(unreachable, kComplaintsMax).list(blocking, kComplaintsMax)(failed_removals);
@@ -108,8 +111,8 @@ struct ClientCounters {
   // `unread` counts the blocks that a lookup found but that the client then failed to read.
   UnreadBlocks unread{};
   uint32_t block_tokens = 0;
-  // A client that never calls prefix match reports its prompts here, so that the adaptive eviction
-  // policy still sees them.
+  // The adaptive eviction policy learns about prompts from prefix lookups. A client that makes no
+  // such lookups reports its prompts here instead.
   std::vector<Prompt> prompts{};
   void fields(auto& c) {
     c.list(lookups, kCountedKeysMax, 10);
@@ -133,11 +136,12 @@ struct ClientCounters {
 };
 using CountersAdded = Bare<Type::kCountersAdded>;
 
-// RecentHitStats holds one namespace's counts for the last `period` nanoseconds.
+// RecentHitStats holds one namespace's hit statistics for the last `period` nanoseconds.
 struct RecentHitStats {
   int64_t period = 0;
   PromptTokens prompt_tokens;
-  // Both counts are in blocks. A block that the client failed to read does not count as found.
+  // `matched` is the number of blocks looked up, and `found` is the number of hits. A block that
+  // the client failed to read is not a hit.
   uint64_t matched = 0, found = 0;
   void fields(auto& c) { c(period)(prompt_tokens)(matched)(found); }
 };
@@ -147,7 +151,8 @@ struct SpaceHitStats {
   std::string digest;
   Label label;
   std::string record;
-  uint32_t block_tokens = 0;  // The number of tokens per key is zero until a client reports it.
+  // `block_tokens` is the number of tokens per block. It is zero until a client reports it.
+  uint32_t block_tokens = 0;
   uint64_t dram_hits = 0, ssd_hits = 0;
   std::array<uint64_t, kNumCauses> missed{};
   void fields(auto& c) {
@@ -174,14 +179,18 @@ struct CurvePoint {
 struct LiveCurve {
   uint64_t dram_bytes = 0, ssd_bytes = 0;  // These are the store's current capacities.
   std::string policy;
-  // `points` is empty until the store holds some of the blocks that clients look up.
+  // `points` holds the estimated hit ratio at several capacities. It is empty until the store holds
+  // some of the blocks that clients look up.
   std::vector<CurvePoint> points;
   // `held_blocks` is the store's current capacity, measured in blocks.
   uint64_t held_blocks = 0;
-  uint64_t blocks = 0;  // This many blocks were requested during `window`.
+  // `blocks` is the number of blocks that clients looked up during the measurement window.
+  uint64_t blocks = 0;
   int64_t window = 0;
-  uint8_t shift = 0;           // The cache simulation samples one in 2^shift keys.
-  uint32_t real_hits_ppm = 0;  // The store's actual hit ratio is measured over `window`.
+  uint8_t shift = 0;  // The cache simulation samples one in 2^shift keys.
+  // `real_hits_ppm` is the store's actual hit ratio during the measurement window, in parts per
+  // million.
+  uint32_t real_hits_ppm = 0;
   void fields(auto& c) {
     c(dram_bytes)(ssd_bytes)(policy, 64).list(points, 64, 13)(held_blocks)(blocks)(window)(shift);
     c(real_hits_ppm);
@@ -198,9 +207,13 @@ using AskHitStats = Bare<Type::kHitStats>;
 struct HitStatsReply {
   static constexpr Type kType = Type::kHitStatsReply;
   std::vector<SpaceHitStats> spaces;
-  LiveCurve curve;  // A client with a tenant token gets an empty curve.
+  // `curve` estimates the whole store's hit ratio at other capacities. It is left empty for clients
+  // with a tenant token.
+  LiveCurve curve;
   void fields(auto& c) { c.list(spaces, kHitStatsSpacesMax, 124)(curve); }
-  int64_t period = 0;  // The oldest of the counters started this many nanoseconds ago.
+  // `period` is how long the hit statistics have been collected, in nanoseconds. With several
+  // masters, it is the longest such time.
+  int64_t period = 0;
   void fields4(auto& c) {
     c(period);
     curve.fields4(c);
@@ -215,27 +228,30 @@ struct HitStatsReply {
 // SampledMatch holds the sampled keys of one prefix match. Masters exchange these to estimate the
 // hit ratio at other capacities.
 struct SampledMatch {
-  // `time` is when the lookup happened, as a negative offset from the time of sending.
+  // `time` is when the lookup happened, in nanoseconds. It is relative to when this message was
+  // sent, so it is negative.
   int64_t time = 0;
   uint64_t seed = 0;
-  // These block counts include every lookup since the previous sample, even the lookups that were
-  // not sampled.
+  // `blocks` is the number of blocks looked up since the previous sample, and `missed` is how many
+  // were not found. Both cover all keys, not just the sampled ones.
   uint64_t blocks = 0, missed = 0;
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(time)(seed)(blocks)(missed).list(keys); }
 };
 struct Samples {
-  // The sender proposes that the masters sample one in 2^shift keys to estimate hit ratios.
+  // The masters estimate hit ratios from a sample of the keys. The sending master wants to sample
+  // one key in 2^shift. All masters use the lowest rate that any of them wants.
   uint8_t shift = 0;
   std::vector<SampledMatch> matches;
   void fields(auto& c) { c(shift).list(matches, kSamplesMax, 36); }
 };
 
-// A session's first Record request starts recording prefix matches. Each later one returns the
-// matches since the previous request.
+// `Record` requests capture a trace of prefix lookups. A session's first request starts the trace.
+// Each later request returns the lookups recorded since the previous one.
 using Record = Bare<Type::kRecord>;
 struct RecordedMatch {
-  // `time` is when the lookup happened, as a negative offset from the time of sending.
+  // `time` is when the lookup happened, in nanoseconds. It is relative to when this message was
+  // sent, so it is negative.
   int64_t time = 0;
   std::string digest;
   std::vector<uint64_t> names;
@@ -244,7 +260,8 @@ struct RecordedMatch {
 struct Recorded {
   static constexpr Type kType = Type::kRecorded;
   std::vector<RecordedMatch> matches;
-  uint64_t lost = 0;  // This many matches were dropped because the buffer was full.
+  // `lost` is the number of lookups missing from the trace because the server's buffer was full.
+  uint64_t lost = 0;
   void fields(auto& c) { c.list(matches, kRecordedNamesMax, 16)(lost); }
 };
 

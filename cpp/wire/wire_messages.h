@@ -1,5 +1,6 @@
-// A client and a node exchange these messages after the handshake (docs/wire.md). Puts come first
-// (reserve → write → commit), then gets (lookup → read → release), then the other requests.
+// This header defines the messages that a client and a node exchange after the handshake
+// (docs/wire.md). A put has three steps: reserve, write and commit. A get also has three: lookup,
+// read and release.
 #pragma once
 
 #include <cstdint>
@@ -13,15 +14,17 @@
 namespace kvstore::wire {
 
 inline constexpr uint32_t kPartsMax = 1 << 22;  // A block has at most this many checksummed parts.
-inline constexpr uint32_t kExtentsMax = 1 << 20;  // A block has at most this many extents.
-inline constexpr uint32_t kCountsMax = 256;       // A usage report has at most this many counters.
+// A block may be scattered over at most this many byte ranges of a node's memory.
+inline constexpr uint32_t kExtentsMax = 1 << 20;
+// A node's reply to a `Usage` request has at most this many counters.
+inline constexpr uint32_t kCountsMax = 256;
 // A put up to this size is sent as a single message.
 inline constexpr uint64_t kInlineBytesMax = 64 << 10;
 // For a put up to this size, the client may send the data right after its Reserve request, without
 // waiting for the reply.
 inline constexpr uint64_t kUnaskedBytesMax = 4 << 20;
-// A node registers its memory pool for RDMA on at most kNicsMax NICs, split into at most kPiecesMax
-// memory regions.
+// To offer RDMA, a node registers its memory with its NICs. It uses at most kNicsMax NICs, and
+// splits the memory into at most kPiecesMax pieces.
 inline constexpr uint32_t kNicsMax = 64, kPiecesMax = 4096;
 inline constexpr uint8_t kNoNic = UINT8_MAX;  // This value leaves the choice of NIC to UCX.
 
@@ -41,7 +44,9 @@ struct OfLease {
 };
 using MakeView = OfLease<Type::kMakeView>;
 struct Ticket : OfLease<Type::kTicket> {
-  Id name{};  // The client may choose the ticket's id. If it sends zero, the node chooses one.
+  // A ticket is an id that lets another process use a read lease. `name` is the id that the client
+  // wants, or zero to let the node choose.
+  Id name{};
   void fields2(auto& c) { c(name); }
 };
 using List = Bare<Type::kList>;
@@ -87,14 +92,18 @@ struct Watch {
   static constexpr Type kType = Type::kWatch;
   std::vector<BlockKey> keys;
   uint64_t host = 0;
-  uint64_t seen = 0;  // The client echoes the `number` of the last Watched reply it received.
+  // The node numbers its replies to `Watch` requests. `seen` is the last number that the client
+  // received, which lets the node detect a lost reply.
+  uint64_t seen = 0;
   void fields(auto& c) { c.list(keys)(host)(seen); }
 };
 struct Watched {
   static constexpr Type kType = Type::kWatched;
-  std::vector<uint8_t> tiers;  // Each entry is the TierKind of one requested key.
+  // `tiers` says where each requested block is: in DRAM, on SSD or absent (a TierKind).
+  std::vector<uint8_t> tiers;
   std::vector<BlockKey> changed;
-  // If true, the list of changes is incomplete, so the client must recheck all its keys.
+  // If true, the client may have missed that some blocks changed tier. It must ask about all its
+  // keys again.
   bool resync = false;
   uint64_t number = 0;
   void fields(auto& c) { c.list(tiers, kBatchBlocksMax).list(changed)(resync)(number); }
@@ -112,25 +121,29 @@ struct Reserve {
   std::vector<std::string> texts;
   uint32_t version = 0;
   bool chain = true;
-  int64_t wait_ns = 0;           // The node may wait this long for free space.
-  std::vector<Checksums> parts;  // Only a Put carries checksums, with one list per block.
+  int64_t wait_ns = 0;  // The node may wait this long for free space.
+  // `parts` holds the checksums of each block. It is empty in a `Reserve` request, which carries no
+  // data.
+  std::vector<Checksums> parts;
   void fields(auto& c) {
     c(attempt).list(keys)(skip).list(lengths, kBatchBlocksMax);
     c.list(texts, kBatchBlocksMax, 4, kTextKeyBytesMax);
     c(version)(chain)(wait_ns);
     c.list(parts, kBatchBlocksMax, 4, kPartsMax);
   }
-  uint8_t replicas = 1;  // The cluster should keep this many replicas of each block.
+  uint8_t replicas = 1;  // `replicas` is the number of nodes that should hold each block.
   void fields2(auto& c) { c(replicas); }
   // If true, the client is a prefill engine, and its blocks should be kept until a decode engine
   // reads them.
   bool hands_over = false;
-  // If true, this session's blocks are evicted by plain LRU. A model with several KV groups needs
-  // all of them for a hit, and the adaptive policy might evict just one group.
+  // If true, the node evicts this session's blocks by plain LRU. This is for models with several KV
+  // cache groups, where a hit needs every group. The adaptive policy might evict one group and
+  // leave the others useless.
   bool by_lru = false;
   void fields3(auto& c) { c(hands_over)(by_lru); }
-  // To keep the message small, a put may refer to a previously sent prefix by id. This field is the
-  // number of keys in that prefix that are left out, and the next field is the id.
+  // A put normally lists all the keys of its prompt's prefix. For a long prefix that the node
+  // already knows, the client sends an id (`after`) instead. `omitted` is the number of keys left
+  // out.
   uint32_t omitted = 0;
   uint64_t after = 0;
   void fields4(auto& c) { c(omitted)(after); }
@@ -143,8 +156,8 @@ struct ReserveMore {
   Id attempt;
   bool chain = true;
   int64_t wait_ns = 0;
-  // If true, and the SSD cannot keep up, the node may discard evicted blocks instead of writing
-  // them to the SSD.
+  // Making room for a put can mean waiting until evicted blocks are written to the SSD. If this
+  // flag is set, the node may discard those blocks when the SSD falls behind.
   bool unwritten = false;
   void fields(auto& c) { c(attempt)(chain)(wait_ns)(unwritten); }
 };
@@ -161,8 +174,8 @@ struct Granted {
   static constexpr Type kType = Type::kGranted;
   Id attempt;
   std::vector<Status> statuses;
-  // There is one entry per block, as in `statuses`. The entry is empty if no space was reserved for
-  // that block.
+  // `slots` describes the space reserved for each block of the put. A block that got no space has
+  // an empty entry.
   std::vector<Slot> slots;
   bool parent_held = false;
   // If true, more space may become free, and the client can wait for it by sending ReserveMore.
@@ -181,7 +194,8 @@ struct Write {
   Id attempt;
   std::vector<uint32_t> items;
   uint64_t first = 0;
-  uint64_t bytes = 0;  // The range is clipped to the end of each block.
+  // `bytes` is the number of bytes sent per block. Fewer are sent if the block ends sooner.
+  uint64_t bytes = 0;
   void fields(auto& c) { c(attempt).list(items, kBatchBlocksMax)(first)(bytes); }
   // If true, the client sent the data without waiting for the reply to its Reserve. The node
   // discards any block for which it reserved no space.
@@ -224,15 +238,16 @@ struct Reached {
   std::string key;
   std::string why;
   void fields(auto& c) { c(address)(blocks)(key)(why); }
-  // `nics` holds the UCX address and remote key of each NIC. If it is not empty, it overrides the
-  // `address` and `key` fields.
+  // `nics` lists the UCX address and remote key of each of the node's NICs. If the list is empty,
+  // the client uses `address` and `key` instead.
   std::vector<Nic> nics{};
   void fields3(auto& c) { c.list(nics, kNicsMax, 12); }
   // Since wire version 4, the pool is registered for RDMA as several memory regions of
   // `piece_bytes` each.
   uint64_t piece_bytes = 0;
-  // `pieces` holds one RDMA remote key per NIC and memory region, and replaces the `key` fields. An
-  // empty list means that the node is still registering its memory, so the client must retry.
+  // The node registers its memory for RDMA in pieces. This list holds each piece's remote key for
+  // each NIC, and replaces `key`. An empty list means that registration is still running, so the
+  // client must retry.
   std::vector<PieceKeys> pieces{};
   void fields4(auto& c) { c(piece_bytes).list(pieces, kNicsMax, 4); }
 };
@@ -247,12 +262,14 @@ struct Fetch : Write {
     Write::fields(c);
     c(source)(key)(wait_ns);
   }
-  uint8_t nic = kNoNic;   // The node reads through the NIC with this index in Reached::nics.
-  std::string address{};  // The node reads from the client's UCX worker at this address.
+  // `nic` selects the NIC that the node uses to read the client's data. It is an index into
+  // Reached::nics.
+  uint8_t nic = kNoNic;
+  std::string address{};  // `address` is the client's UCX worker address.
   void fields3(auto& c) { c(nic)(address); }
 };
-// The `Fetched` reply carries the checksums of the data that the node read. The node computes them
-// because the client cannot checksum data in GPU memory.
+// The node replies with `Fetched` after reading a put's data from the client's memory. The reply
+// includes the data's checksums, because the client cannot compute them for data in GPU memory.
 struct Fetched {
   static constexpr Type kType = Type::kFetched;
   Status status = Status::kOk;
@@ -266,7 +283,8 @@ struct Commit {
   static constexpr Type kType = Type::kCommit;
   Id attempt;
   uint32_t end = 0;
-  // This is the status to report for the aborted blocks.
+  // A client can commit the first blocks of a put and abort the rest. `otherwise` is the status to
+  // report for the aborted blocks.
   Status otherwise = Status::kCancelled;
   // `parts` holds each block's checksums. An entry is empty if no space was reserved for that
   // block.
@@ -279,7 +297,9 @@ struct PutDone {
   std::vector<Status> statuses;
   bool parent_held = false;
   bool stale = false;
-  bool visible = true;  // If true, the stored blocks are now visible to all clients.
+  // `visible` is false if the master did not acknowledge the new blocks in time. Other clients may
+  // then not find them yet.
+  bool visible = true;
   uint32_t namespace_version = 0;
   std::string message;
   void fields(auto& c) {
@@ -296,17 +316,22 @@ struct Lookup {
   std::vector<BlockKey> keys;
   uint32_t skip = 0;
   bool run = true;
-  // If true, the client plans to use zero-copy views of these blocks. Asking now saves a separate
-  // MakeView request, but the node may decline.
+  // If true, the client asks for zero-copy views of the blocks as part of the lookup. This saves a
+  // separate `MakeView` request. The node may decline.
   bool view = false;
-  Nanos wait_ns = 0;  // The node may wait this long to promote blocks from the SSD.
+  Nanos wait_ns = 0;  // `wait_ns` is how long the node may wait for blocks to load from SSD.
   void fields(auto& c) { c.list(keys)(skip)(run)(view)(wait_ns); }
-  uint64_t reader = 0;  // A cluster client sends its host_id(), so the node can detect hot blocks.
+  // In a cluster, `reader` identifies the client's host (host_id()). The node counts reads per host
+  // to find hot blocks that deserve another replica.
+  uint64_t reader = 0;
   void fields2(auto& c) { c(reader); }
-  bool hands_over = false;  // If true, the client is a prefill engine (see Reserve).
+  // If true, the client is a prefill engine. The node should keep the blocks until a decode engine
+  // reads them.
+  bool hands_over = false;
   void fields3(auto& c) { c(hands_over); }
-  // This field limits the bytes that one request loads from SSD, so the client must split a larger
-  // request into batches. Zero means no limit. Prefix lookups ignore this field.
+  // `ssd_bytes_max` limits how much one request may load from SSD. Above the limit, the node loads
+  // nothing, and the client retries in smaller batches. A single block is exempt. Prefix lookups
+  // send zero, which means no limit.
   uint64_t ssd_bytes_max = 0;
   void fields5(auto& c) { c(ssd_bytes_max); }
 };
@@ -336,8 +361,8 @@ struct Leased {
   bool view = false;
   std::vector<LeasedBlock> blocks;
   void fields(auto& c) { c(lease)(namespace_version)(view).list(blocks, kBatchBlocksMax, 1); }
-  // The requested blocks at these indices are on SSD and were not loaded into DRAM, so the client
-  // must ask for them again.
+  // `deferred` lists the indices of the requested blocks that are still on SSD. The client must ask
+  // for those blocks again.
   std::vector<uint32_t> deferred{};
   void fields5(auto& c) { c.list(deferred, kBatchBlocksMax); }
 };
@@ -348,13 +373,16 @@ struct Get {
   static constexpr Type kType = Type::kGet;
   std::vector<BlockKey> keys;
   std::vector<uint64_t> room;
-  Nanos wait_ns = 0;  // The node may wait this long to promote blocks from the SSD.
+  Nanos wait_ns = 0;  // `wait_ns` is how long the node may wait for blocks to load from SSD.
   void fields(auto& c) { c.list(keys).list(room, kBatchBlocksMax)(wait_ns); }
-  uint64_t reader = 0;  // A cluster client sends its host_id(), as in Lookup.
+  // In a cluster, `reader` identifies the client's host, so that the node can count reads per host.
+  uint64_t reader = 0;
   void fields2(auto& c) { c(reader); }
-  bool hands_over = false;  // If true, the client is a prefill engine (see Reserve).
-  // If true, the client will acknowledge the data with a Ping. This allows a zero-copy send,
-  // because the Ping tells the node when it may reuse the memory.
+  // If true, the client is a prefill engine. The node should keep the blocks until a decode engine
+  // reads them.
+  bool hands_over = false;
+  // After a zero-copy send, the node cannot reuse the blocks' memory until the client has the data.
+  // By setting this flag, the client promises to confirm receipt with a `Ping`.
   bool confirms = false;
   void fields3(auto& c) { c(hands_over)(confirms); }
   // This field limits how many bytes the node loads from SSD for this request (see
@@ -375,9 +403,12 @@ struct Read {
 };
 struct SentBlock {
   Status status = Status::kMiss;
-  uint64_t length = 0;  // This is the whole block's length, even if only a range is sent.
+  // `length` is the size of the whole block, even if the client reads only some of its bytes.
+  uint64_t length = 0;
   uint64_t part_bytes = 0;
-  Checksums parts;  // The checksums cover only the parts that are sent.
+  // A block is divided into parts, each with its own checksum. This list has the checksums of the
+  // parts in this reply.
+  Checksums parts;
   void fields(auto& c) {
     c(status);
     if (status != Status::kOk) return;
@@ -444,20 +475,25 @@ struct Complain {
 
 struct Apply {
   static constexpr Type kType = Type::kApply;
-  uint8_t operation = 0;  // The value is a KeyOperation.
+  // `operation` is the KeyOperation to apply to the keys, such as remove or pin.
+  uint8_t operation = 0;
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(operation).list(keys); }
-  // For a touch operation, this is the minimum number of replicas that each block should have from
-  // now on.
+  // A request that marks blocks as recently used can also raise their replication factor to
+  // `replicas`.
   uint8_t replicas = 1;
   void fields2(auto& c) { c(replicas); }
-  bool hands_over = false;  // If true, the client is a prefill engine (see Reserve).
+  // If true, the client is a prefill engine. The node should keep the blocks until a decode engine
+  // reads them.
+  bool hands_over = false;
   void fields3(auto& c) { c(hands_over); }
-  // `wait_ns` is how long a pin or prefetch may wait for blocks to load from SSD. A value below
-  // timing.server.ssd_promote is raised to that minimum.
+  // `wait_ns` is how long the request may wait for the SSD. A pin or prefetch always gets at least
+  // the node's default timeout (Node::ssd_wait()).
   Nanos wait_ns = 0;
   void fields4(auto& c) { c(wait_ns); }
-  Nanos ttl_ns = 0;  // `ttl_ns` and `soft` describe a pin with a time limit (node/timed_pins.h).
+  // `ttl_ns` makes a pin expire after that time. If `soft` is also set, the node may release the
+  // pin earlier to free space (node/timed_pins.h).
+  Nanos ttl_ns = 0;
   bool soft = false;
   // This id stays the same when a client reconnects, so that the client can still release or
   // replace its time-limited pins.
@@ -467,29 +503,31 @@ struct Apply {
 struct Applied {
   static constexpr Type kType = Type::kApplied;
   uint32_t count = 0;
-  // This flag is false if the SSD journal could not be written, so a restart may undo the
-  // operation.
+  // `lasts` is false if a removed block or a released pin might come back. Either the node could
+  // not write its SSD journal, or it is still restoring pins after a restart.
   bool lasts = true;
   void fields(auto& c) { c(count)(lasts); }
-  // These are the bit flags in `results`. kDone means that the operation took effect, and kWasKept
-  // means that the block had a persistent pin.
+  // These flags describe the outcome for one key. kDone means that the block was removed, pinned or
+  // unpinned as requested. kWasKept means that the block had a persistent pin.
   static constexpr uint8_t kDone = 1, kWasKept = 2;
-  // `results` has one entry per key for a remove or an unpin. Since wire version 5, the same holds
-  // for a pin, unless the pin is persistent.
+  // For a remove or unpin request, `results` holds the outcome for each key. Since wire version 5,
+  // it is also filled in for non-persistent pins.
   std::vector<uint8_t> results{};
-  // This is the latest hash of the cluster's membership that the node has received from its master.
+  // `member_records` is the latest hash of the cluster's node list that this node got from a
+  // master. When removing blocks, a client uses the hash to check that its own list is current.
   uint64_t member_records = 0;
   void fields4(auto& c) { c.list(results, kBatchBlocksMax)(member_records); }
 };
 // A `Clear` request invalidates all blocks of a namespace by raising the namespace's version.
 struct Clear {
   static constexpr Type kType = Type::kClear;
-  // This is the lowest version that the namespace must have afterwards. Zero means the current
-  // version plus one.
+  // The node raises the namespace's version to at least `to`. Zero means the current version plus
+  // one.
   uint32_t to = 0;
   void fields(auto& c) { c(to); }
-  // If true, nothing is cleared. The request only raises the namespace's overwrite counter, by
-  // which a node detects that it has missed an overwrite (values/upsert_counter.h).
+  // Each namespace has a counter that tells a node whether it missed overwrites while offline
+  // (values/upsert_counter.h). If this flag is set, the request raises that counter instead of
+  // clearing the namespace.
   bool of_counter = false;
   void fields3(auto& c) { c(of_counter); }
 };

@@ -18,7 +18,8 @@ inline constexpr uint32_t kRelayedMastersMax = 8;
 inline constexpr uint32_t kSlowNodesMax = 1 << 16;
 inline constexpr uint32_t kNameBytesShown = 256;
 
-// A Revocation invalidates all of a tenant's tokens before this generation.
+// Revoking a tenant's token increments the tenant's `generation`. Tokens issued for an earlier
+// generation are then invalid.
 struct Revocation {
   std::string tenant;
   uint32_t generation = 0;
@@ -33,13 +34,15 @@ struct MatchCount {
 };
 // MasterMatches holds the hit statistics that one master has collected since it started.
 struct MasterMatches {
-  // A master picks this id at random when it starts. Zero means that the struct carries no counts.
+  // `master` identifies the master that collected these statistics. Each master picks a random id
+  // at startup. Zero means that there are no statistics.
   uint64_t master = 0;
   std::vector<MatchCount> counts;
-  // Clients have told this master that these nodes, identified by their epochs, are slow.
+  // `slow` lists the ids (epochs) of the nodes that clients have reported as slow.
   std::vector<uint64_t> slow{};
   std::vector<SpaceHitStats> hit_stats{};
-  Samples samples{};  // Only samples taken since the previous message are included.
+  // `samples` holds the lookups that this master has sampled since its previous message.
+  Samples samples{};
   void fields(auto& c) {
     c(master).list(counts, kMatchCountsMax, 20).list(slow, kSlowNodesMax, 8);
     c.list(hit_stats, kHitStatsSpacesMax, 124)(samples);
@@ -57,14 +60,15 @@ struct MasterMatches {
 };
 
 struct ListedSession {
-  std::string name;  // The server's log uses the same session name.
+  std::string name;  // `name` is the session's name in the server's log.
   std::string peer;
   std::string token_tenant;  // The tenant is empty if the session uses the cluster token.
   Label label;
   // If true, the session belongs to an admin tool or another node, and has no namespace.
   bool of_tool = false;
   bool maps_memory = false;
-  uint32_t pid = 0;  // The pid is known only if the client maps the pool.
+  // `pid` is the client's process id. It is known only for shared-memory clients.
+  uint32_t pid = 0;
   uint32_t connections = 0;
   uint16_t version = 0;  // The session uses this wire version.
   int64_t age = 0;

@@ -7,7 +7,8 @@
 namespace kvstore::wire {
 
 inline constexpr uint8_t kNoPath = UINT8_MAX;
-// Network paths are numbered: TCP paths are below kFirstNic, and RDMA NIC i is kFirstNic + i.
+// Each way to reach a node has a number. Numbers below kFirstNic are TCP addresses (indices into
+// Welcome::paths). RDMA NIC i has the number kFirstNic + i.
 inline constexpr uint8_t kFirstNic = 128;
 inline constexpr uint32_t kKeptReplyBytesMax = 256 << 10;
 
@@ -17,11 +18,12 @@ inline std::string nic_path(const std::string& nic) { return nic.empty() ? "ucx"
 // path works.
 struct Ping {
   static constexpr Type kType = Type::kPing;
-  // `path` is the network path that this connection uses, as an index into Welcome::paths. If the
-  // `failed` flag is set, it is instead the path that has failed.
+  // `path` says which of the node's addresses or NICs this Ping is about (see kFirstNic). The
+  // client sets `failed` to report that this network path has stopped working.
   uint8_t path = kNoPath;
   bool failed = false;
-  // The client acknowledges all replies on this connection up to this request number.
+  // `heard` acknowledges the node's replies on this connection, up to this request number. The node
+  // can then release the blocks that it held for those replies.
   uint64_t heard = 0;
   // These fields count the client's RDMA traffic since the last Ping. The node cannot count it,
   // because one-sided reads bypass its CPU.
@@ -50,7 +52,7 @@ struct Probed {
 struct Sever {
   static constexpr Type kType = Type::kSever;
   uint64_t connection = 0;
-  // On the connection being closed, the client has received all replies up to this request number.
+  // On the failed connection, the client received the replies up to request number `heard`.
   uint64_t heard = 0;
   void fields(auto& c) { c(connection)(heard); }
 };
@@ -58,11 +60,12 @@ struct Sever {
 // request.
 struct Severed {
   static constexpr Type kType = Type::kSevered;
-  // On the closed connection, the node received all requests up to this number. UINT64_MAX means
-  // unknown.
+  // `served` is the number of the last request that reached the node on the failed connection.
+  // UINT64_MAX means unknown.
   uint64_t served = UINT64_MAX;
-  // If the closed connection's last request is unsafe to retry, these fields carry its reply, which
-  // the client may not have received. Otherwise reply_type is zero.
+  // The last reply on a failed connection may have been lost. Some requests, such as `Commit`, are
+  // unsafe to retry, so the node resends their reply here. `reply_type` is zero if no reply is
+  // included.
   uint16_t reply_type = 0;
   std::string reply;
   void fields(auto& c) { c(served)(reply_type)(reply, kKeptReplyBytesMax); }

@@ -8,7 +8,8 @@ namespace kvstore::wire {
 namespace {
 
 constexpr std::string_view kTokenPrefix = "kvstore-tenant:";
-// These constants describe the layout of a namespace record (docs/block-format.md).
+// A namespace record is the serialized description of a namespace (docs/block-format.md). It starts
+// with this tag, followed by numbered fields.
 constexpr std::string_view kRecordTag = "kvstore.namespace\x01";
 constexpr uint8_t kModelField = 1, kWeightsField = 2, kTenantField = 10;
 constexpr size_t kModelBytesShown = 256;
@@ -18,8 +19,8 @@ std::string hashed(const std::string& text) {
   return {digest.begin(), digest.end()};
 }
 
-// Parses a namespace record as far as its tenant field, and returns the values indexed by field
-// number. All are empty if the record is malformed.
+// Parses the serialized description of a namespace, up to and including the tenant field. Returns
+// the values by field number. All values are empty if the input is malformed.
 std::array<std::string_view, kTenantField + 1> fields_in(std::string_view record) {
   if (!record.starts_with(kRecordTag)) return {};
   record.remove_prefix(kRecordTag.size());
@@ -42,8 +43,8 @@ std::string tenant_token(const std::string& cluster_token, const std::string& te
                          uint32_t generation) {
   static constexpr char kHex[] = "0123456789abcdef";
   std::string token = std::string(kTokenPrefix) + tenant + ":";
-  // A crafted tenant name cannot make these two forms collide, because the first always ends in a
-  // colon and the second in a digit.
+  // No two tenants may get the same text to sign, even if one has a crafted name. The text
+  // therefore ends in a colon for generation 0, and in a digit otherwise.
   const std::string text = generation == 0 ? token : token + "\n" + std::to_string(generation);
   for (const uint8_t byte : hmac_sha256(cluster_token, text))
     token += {kHex[byte >> 4], kHex[byte & 15]};

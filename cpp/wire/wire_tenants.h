@@ -14,13 +14,14 @@ inline constexpr uint64_t kNoQuota = UINT64_MAX;
 // Admin tools have no namespace, so they send this placeholder in the handshake.
 inline constexpr std::string_view kRecordOfTools = "look";
 
-// Derives a tenant's token from the cluster token. `generation` counts the tenant's revocations.
+// Derives a tenant's token from the cluster token. `generation` is the number of times that the
+// tenant's token has been revoked.
 std::string tenant_token(const std::string& cluster_token, const std::string& tenant,
                          uint32_t generation = 0);
 // Returns the tenant named in a token, or "" for a cluster token.
 std::string tenant_in(const std::string& token);
 
-// A Label names a namespace's tenant and model. Both are empty if they are unknown.
+// A Label says which tenant and model a namespace belongs to. Both are empty if unknown.
 struct Label {
   std::string tenant;
   std::string model;
@@ -28,16 +29,17 @@ struct Label {
   void fields(auto& c) { c(tenant)(model); }
 };
 Label label_in(std::string_view record);
-// An engine publishes its settings as a special namespace record (facts_spec() in
-// kvstore/demand.py). Given such a record, this function returns the id of the engine's real
-// namespace. For other records it returns "".
+// An engine publishes its settings by opening an extra, dummy namespace (facts_spec() in
+// kvstore/demand.py). Given the description of that dummy, returns the id of the engine's real
+// namespace. Returns "" for any other namespace.
 std::string described_in(std::string_view record);
 
-// Returns the id of the namespace that a client opens. If a tenant supplies the id, it is hashed
-// with the tenant's name, so that no tenant can open another tenant's namespace.
+// Returns the id of the namespace that a client opens. A tenant could send the id of another
+// tenant's namespace. To block that access, an id sent by a tenant is hashed together with the
+// tenant's name.
 std::string digest_of(const Hello& hello);
 
-// This struct counts payload bytes, summed over all replicas.
+// `Use` counts the bytes of block data that a namespace or tenant stores. Every replica counts.
 struct Use {
   uint64_t dram = 0;
   uint64_t ssd = 0;
@@ -51,10 +53,11 @@ struct NamespaceUsage {
   std::string digest;
   Label label;
   Use use;
-  uint64_t blocks = 0;  // Only blocks in DRAM are counted.
+  uint64_t blocks = 0;  // `blocks` is the number of the namespace's blocks in this node's DRAM.
   // Clients have read and put this many bytes since the node started.
   uint64_t read_bytes = 0, put_bytes = 0;
-  // Evictions are counted since the node started. Report::fields3() encodes these two fields.
+  // These fields count the namespace's evictions since the node started. The enclosing message
+  // serializes them, in Report::fields3().
   uint64_t dram_evictions = 0, ssd_evictions = 0;
   bool operator==(const NamespaceUsage&) const = default;
   bool has_blocks() const { return blocks > 0 || use.ssd > 0; }
@@ -65,7 +68,7 @@ struct NamespaceUsage {
 struct Quota {
   std::string tenant;
   Use most{kNoQuota, kNoQuota, kNoQuota};
-  Use used{};  // The usage is summed over the whole cluster.
+  Use used{};  // `used` is the tenant's current usage across the whole cluster.
   void fields(auto& c) { c(tenant)(most)(used); }
 };
 
