@@ -160,7 +160,7 @@ def _message_of_item(item: Body) -> Body:
         return {"role": "assistant", "reasoning": _text(thoughts[:1])}
     if "role" not in item:
         return {"role": "user", "content": _content(item)}
-    # Only the first content part of an assistant message is used, as in vLLM.
+    # vLLM puts only the first part of an assistant message into the prompt, so do the same here.
     parts = _objects(item.get("content"))
     return {
         "role": item["role"],

@@ -37,8 +37,8 @@ from kvstore.conductor.relay import Relay, error_answer
 from kvstore.conductor.usage import REMOTE_CACHED, UsageRewriter, counts_first_choice, usage_of
 from kvstore.daemon.log import Log
 
-WARN_S: Final = 600.0  # At most one warning per prefill engine is logged in this interval.
-# The conductor looks for `usage` only in the last TAIL_BYTES bytes of a response.
+WARN_S: Final = 600.0  # Warnings about the same prefill engine are at least WARN_S seconds apart.
+# The last TAIL_BYTES bytes of a non-streamed response are kept, to read its output token count.
 TAIL_BYTES: Final = 4096
 
 
@@ -84,7 +84,8 @@ class Dispatcher:
                 prefill, decode = engines[decision.route.instance], engines[decision.decode]
                 if (answer := await self._attempt(context, decision, prefill, decode)) is not None:
                     return answer
-                context.engines = await context.find_engines()  # The engine list may have changed.
+                # Engines may have come or gone during the failed attempt, so list them again.
+                context.engines = await context.find_engines()
             return self._relay.give_up(context.request, context.failures)
         finally:
             if not context.answered:
@@ -145,8 +146,9 @@ class Dispatcher:
     ) -> None:
         """Runs the prefill of a disaggregated request, and stores the result in `context`.
 
-        If the prefill engine rejects the request, its error is not shown to the client, because the
-        conductor had modified that request. The original request goes to the decode engine instead.
+        The prefill engine gets a modified request that asks for one token. A 4xx error may be due
+        to that change, so the client does not see it. The decode engine then gets the original
+        request.
         """
         node, path = "", context.request.path
         if decode.identity is not None:
@@ -227,7 +229,7 @@ class Dispatcher:
         piece: bytes,
         began_s: float,
     ) -> None:
-        """Updates the engine's queue, its health and the metrics for one chunk of a response."""
+        """Updates the latency measurements and the engine's health as a response chunk arrives."""
         if not context.answered:
             context.answered = True
             context.on_first_bytes(engine, piece)
@@ -236,7 +238,7 @@ class Dispatcher:
                 self._warn(context.prefill_engine, f"{said} that a decode engine takes")
         if flight.first_s is not None:
             engine.queue.streamed(self._clock(), flight, piece.count(b"\n\n"))
-        # The status events that open a /v1/responses stream must not count as the first token.
+        # A /v1/responses stream starts with status events, which do not count as the first token.
         elif bodies.past_greeting(piece):
             self._first_token(context, engine, flight)
             self._figures.tokens["prompt"] += flight.tokens
@@ -278,7 +280,7 @@ class Dispatcher:
         finally:
             engine.queue.ended(self._clock(), flight)
             if flight.first_s is None and engine.number == decision.route.instance:
-                # The prefill did not finish, so tell the scheduler that its blocks are not cached.
+                # The prefill did not finish, so stop assuming that the engine has the new blocks.
                 self._conductor.evicted(engine.number, prompt.keys[decision.known_blocks :])
 
     def _waited_in_vain(
@@ -287,14 +289,13 @@ class Dispatcher:
         """Returns whether the response was already late when its client disconnected. If so, the
         engine may have stalled.
 
-        The deadline is the predicted time of the first token, or of the last token without
-        streaming. Requests with media never count as late, because a slow download could explain
-        the delay.
+        Requests with media never count as late, because a slow download could explain the delay.
         """
         due_s, view = flight.due_s, decision.outlook
         if not flight.timed:
             if engine.generating_s > flight.sent_s:
                 return False
+            # A non-streamed response arrives only after its last token, so add the decode time.
             wanted = context.prompt.answer_tokens_max
             due_s += view.decode_s if wanted is None else wanted * view.cost.step(1, flight.tokens)
         return flight.first_s is None and not flight.has_media and self._clock() >= due_s

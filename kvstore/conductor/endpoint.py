@@ -36,7 +36,7 @@ ROUTES_KNOWN_S: Final = 60.0
 # The timeout for tokenising a prompt is TOKENIZE_S * (1 + the request's size in MiB).
 TOKENIZE_S: Final = 1.0
 PAGE_S: Final = 2.0  # `PAGE_S` is the timeout for small GET requests, such as /metrics.
-# An engine counts as hung if it sends nothing for this long during a health check.
+# An engine counts as hung if it sends nothing for SILENCE_S seconds during a health check.
 SILENCE_S: Final = 5.0
 # SGLang's /health can take 20 s to report a failure, so the conductor waits longer than that.
 COMPUTED_HEALTH_S: Final = 30.0
@@ -51,19 +51,21 @@ NOT_PASSED_ON: Final = frozenset(
 )
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 TROUBLE: Final = (ClientError, asyncio.TimeoutError, OSError)
-# These errors occur before the request is sent. Here, ServerTimeoutError means a connect timeout.
+# aiohttp raises these errors when it cannot connect, so the engine never saw the request.
+# The conductor sets no read timeout, so ServerTimeoutError always means a connect timeout.
 NEVER_REACHED: Final = (ClientConnectorError, ServerTimeoutError)
 # These errors mean that the conductor itself is out of file descriptors, memory or ports.
 SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL)
 BUSY_STATUSES: Final = (429, 503, 529)
 WAIT_STEPS: Final = 10
-# A /v1/responses stream repeats the tool definitions before its first token, so this limit is high.
+# The conductor buffers up to 4 MiB of a stream while it waits for the first token.
+# The buffer must be large, because a /v1/responses stream starts by echoing all tool definitions.
 GREETING_BYTES_MAX: Final = 4 << 20
 Headers = Sequence[tuple[str, str]]
 
 
 class Page(NamedTuple):
-    """Holds a complete HTTP response with its end-to-end headers. Status 0 means no response."""
+    """Holds a complete HTTP response. `status` is 0 if the engine did not respond."""
 
     status: int
     body: bytes = b""
@@ -71,7 +73,7 @@ class Page(NamedTuple):
 
 
 class Original(NamedTuple):
-    """Holds a request exactly as the client sent it, for tokenising with vLLM's /render API."""
+    """Holds a request in the client's own API format, which vLLM's /render API can tokenise."""
 
     path: str
     body: bytes
@@ -108,16 +110,16 @@ class Endpoint:
 
     def __init__(self, url: str, session: ClientSession) -> None:
         self._url, self._session = url.rstrip("/"), session
-        # Each pending request has a future in this set. Completing the future aborts the request.
+        # `_waiting` has one future per unanswered request. Completing a future aborts its request.
         self._waiting: set[asyncio.Future[EngineFailed]] = set()
-        # These requests are retried elsewhere if the engine enters sleep mode.
-        # Each request's future maps to its sequence number and its model name.
+        # `_recallable` has the requests to retry elsewhere if this engine enters sleep mode.
+        # Each value in `_recallable` is a request's (sequence number, model name).
         self._recallable: dict[asyncio.Future[EngineFailed], tuple[int, str]] = {}
         self._answering: set[ClientResponse] = set()
         # Responses and chunks are counted, so that `probe` can tell a busy engine from a hung one.
         self._signs = 0
         self._renders, self._renders_known_until_s = False, 0.0
-        self.sent = 0  # The count of sent requests is also the next request's sequence number.
+        self.sent = 0  # `sent` is the number of client requests sent to this engine so far.
         # `computes_health` is True for SGLang, whose /health is slow because it generates a token.
         self.computes_health = False
 
@@ -131,9 +133,9 @@ class Endpoint:
     ) -> tuple[ClientResponse, bytes]:
         """Sends a request, and returns the response and its first bytes. Raises EngineFailed.
 
-        The response stays open until `stack` closes. If this engine enters sleep mode, the request
-        can fail over to another engine that serves the model named by `recall_for`. Pass None to
-        disable that failover.
+        The response stays open until `stack` closes. `recall_for` is the request's model name. If
+        this engine enters sleep mode, the request moves to another engine with that model. Pass
+        None to keep the request here.
         """
         begun = asyncio.ensure_future(self._first_bytes(stack, request, body))
         ended: asyncio.Future[EngineFailed] = asyncio.get_running_loop().create_future()
@@ -157,7 +159,8 @@ class Endpoint:
         self._answering.add(upstream)
         stack.callback(self._answering.remove, upstream)
         if kind := _failure_of_status(upstream.status):
-            with suppress(*TROUBLE):  # A partial error body is good enough.
+            # If reading the engine's error message fails, report the part that has arrived.
+            with suppress(*TROUBLE):
                 first += await asyncio.wait_for(upstream.read(), SILENCE_S)
             answer = web.Response(status=upstream.status, body=first, headers=headers_of(upstream))
             raise EngineFailed(kind, f"status {upstream.status}", answer)
@@ -165,14 +168,14 @@ class Endpoint:
         return upstream, first
 
     def recall(self, since: int, served_elsewhere: Callable[[str], bool]) -> None:
-        """Aborts requests that are stuck at this sleeping engine, so that they are retried
-        elsewhere.
+        """Aborts unanswered requests after the engine has entered sleep mode, so that other engines
+        can serve them.
 
-        Only requests with a sequence number of `since` or higher are aborted. A request cannot be
-        retried if its response has started or no other engine serves its model, so it keeps
-        waiting.
+        Requests are numbered as they are sent. Those numbered below `since` went out while the
+        engine was still awake, and are left alone.
         """
         for ended, (number, model) in self._recallable.items():
+            # A request keeps waiting here if no other engine serves its model.
             if number >= since and not ended.done() and served_elsewhere(model):
                 ended.set_result(EngineFailed(Failure.RECALLED, "it sleeps"))
 
@@ -220,13 +223,13 @@ class Endpoint:
         return b"".join(pieces)
 
     async def get(self, path: str, headers: Headers = ()) -> Page:
-        """Fetches a small page. Returns status 0 after a timeout or a connection error."""
+        """Sends a GET request. The result has status 0 after a timeout or a connection error."""
         try:
             async with self._session.get(
                 self._url + path, headers=self._marked(headers), timeout=ClientTimeout(PAGE_S)
             ) as answer:
                 return Page(answer.status, await answer.read(), headers_of(answer))
-        except TROUBLE:  # The periodic health check will detect a failed engine.
+        except TROUBLE:  # Do not blame the engine here. The periodic health check does that.
             return Page(0)
 
     async def tokenize(
@@ -288,8 +291,8 @@ class Endpoint:
     async def probe(self, late_s: float, on_late: Callable[[], None]) -> None:
         """Checks the engine's /health, and raises EngineFailed if the check fails.
 
-        Calls `on_late` after `late_s` seconds without a reply. If the engine hangs, its running
-        requests are aborted. If it only refuses new connections, they are kept, because they may
+        Calls `on_late` after `late_s` seconds without a reply. If the engine hangs, all its open
+        requests are aborted. A refused connection aborts nothing, because the open requests may
         still finish.
         """
         signs, asked = self._signs, asyncio.ensure_future(self._health())
@@ -307,7 +310,7 @@ class Endpoint:
             asked.result()
         except asyncio.TimeoutError:
             if self._signs > signs:
-                return  # The engine is busy, not hung: it has sent other responses meanwhile.
+                return  # /health timed out, but other responses kept coming, so the engine is busy.
             for ended in self._waiting:
                 if not ended.done():
                     ended.set_result(EngineFailed(Failure.DISCONNECTED, "it hangs"))
@@ -325,7 +328,8 @@ class Endpoint:
                     raise EngineFailed(Failure.ERROR, "its address leads back to this conductor")
                 if answer.status >= 500:
                     raise EngineFailed(Failure.ERROR, f"its health has status {answer.status}")
-        except asyncio.TimeoutError:  # The OSError clause below must not catch timeouts.
+        # A timeout can also be an OSError, so re-raise it before the next clause catches it.
+        except asyncio.TimeoutError:
             raise
         except (ClientError, OSError) as error:
             raise _failure(error) from None
@@ -397,7 +401,8 @@ def _failure(error: BaseException) -> EngineFailed:
 
 
 def _reason(error: BaseException) -> str:
-    if isinstance(error, ClientSSLError):  # An SSL error's errno is not a system error number.
+    # Handle TLS errors first, because os.strerror would misread their `errno`.
+    if isinstance(error, ClientSSLError):
         return f"TLS fails (for plain HTTP write http://): {error}"
     if isinstance(error, OSError) and error.errno is not None and error.errno > 0:
         return os.strerror(error.errno)

@@ -18,7 +18,7 @@ RATIOS: Final = (0.25, 0.5, 0.8, 1.0, 1.25, 2.0, 4.0, float("inf"))
 
 
 class Figures:
-    """Collects the proxy's counters. `counts`, `tokens` and `more` are keyed by metric name."""
+    """Holds the conductor's Prometheus counters, in dicts that are keyed by metric name."""
 
     def __init__(self) -> None:
         self.counts = dict.fromkeys(CONDUCTOR_COUNTERS, 0)

@@ -24,7 +24,7 @@ PREFILL_COLUMNS: Final = ("tokens", "cached_tokens", "seconds")
 DECODE_COLUMNS: Final = ("requests", "context_tokens", "seconds")
 LENGTHS_MIN: Final = 3  # A quadratic fit needs at least three different prompt lengths.
 OFF_MAX: Final = 0.25  # A fit is rejected if its median relative error exceeds this limit.
-# A regression term is dropped as negligible if its share of the measured time is below this value.
+# A regression term is dropped if it explains less than a millionth of the measured time.
 _NOTHING: Final = 1e-6
 Rows = npt.NDArray[np.float64]
 
@@ -35,7 +35,7 @@ class Fit:
 
     model: CostModel
     prefill_errors: tuple[float, float]
-    # The decode errors are None if the decode coefficients were copied from the base model.
+    # `decode_errors` is None if the user supplied no decode measurements.
     decode_errors: tuple[float, float] | None
 
 

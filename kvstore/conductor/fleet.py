@@ -34,18 +34,18 @@ from kvstore.conductor.scrape import (
 )
 from kvstore.daemon.log import Log
 
-WATCH_S: Final = 2.0  # Engines are probed, and the engine list is reread, at this interval.
-# This is the minimum interval between health checks, since every failed request can trigger one.
+WATCH_S: Final = 2.0  # `WATCH_S` is the interval for health checks and for discovering engines.
+# A failed request can trigger a health check, so checks are kept at least REPROBE_S seconds apart.
 REPROBE_S: Final = 0.05
 # An engine that has been down or removed for this long is assumed to have lost its prefix cache.
 FORGET_S: Final = 300.0
-# Startup and requests wait at most this long for the engines' metrics and model lists.
+# The conductor waits up to GREET_S seconds for the engines to say which models they serve.
 GREET_S: Final = 1.0
-# Client requests trigger at most one refresh of the model lists in this interval.
+# A request for an unknown model refetches /v1/models, but at most once in ASK_AGAIN_S seconds.
 ASK_AGAIN_S: Final = 1.0
-# If an engine's /v1/models needs an API key, it is refetched this often with a client's key.
+# If /v1/models needs an API key, the conductor borrows a client's key every LOCKED_S seconds.
 LOCKED_S: Final = 10.0
-# This table gives the log level and message for each state in which an engine stops serving.
+# `LOGGED` has the level and message to log when an engine stalls, sleeps or goes down.
 LOGGED: Final = {
     State.STALLED: ("warning", "engine gives no first tokens, others are asked"),
     State.ASLEEP: ("info", "engine sleeps, others are asked"),
@@ -73,21 +73,23 @@ class Engine:
     sleep_pages: Sequence[str] = SLEEP_PAGES
     says_asleep: bool = False
     scrapes_begun: int = 0
-    # Metrics scrapes can finish out of order, so results older than this scrape number are ignored.
+    # `scrape_applied` is the sequence number of the newest metrics scrape that has finished.
     scrape_applied: int = 0
-    # This is the value of the sent-request counter when the engine was last seen awake.
+    # `sent_while_awake` counts the requests that were sent before the engine was last seen awake.
     sent_while_awake: int = 0
-    # Setting this event triggers the engine's next probe early.
+    # Setting `suspected` makes the conductor check the engine's health at once.
     suspected: asyncio.Event = field(default_factory=asyncio.Event)
-    removed_s: float | None = None  # The engine was removed from the engine list at this time.
-    passed_s: float = math.inf  # The engine last passed a probe at this time.
-    sent_s: float = -math.inf  # The engine was last sent a request at this time.
-    generating_s: float = -math.inf  # The engine's metrics last showed new tokens at this time.
-    # Failed KV transfers are timestamped here, so that routing can avoid those engine pairs.
+    removed_s: float | None = None  # `removed_s` is when the engine left the configured list.
+    passed_s: float = math.inf  # `passed_s` is when the engine last passed a health check.
+    sent_s: float = -math.inf  # `sent_s` is when the conductor last sent the engine a request.
+    # `generating_s` is when the engine's metrics last showed newly generated tokens.
+    generating_s: float = -math.inf
+    # Routing avoids decode engines that recently could not load this prefill engine's KV.
+    # `failed_handover_s` has the time of the last failed KV transfer to each kind of decode engine.
     failed_handover_s: dict[tuple[str, tuple[bytes, ...]], float] = field(default_factory=dict)
-    # The last warning about this prefill engine was logged at this time.
+    # `warned_s` is when the conductor last logged a warning about this prefill engine.
     warned_s: float = -math.inf
-    done: int = 0  # The engine has completed this many requests.
+    done: int = 0  # `done` is the number of requests that the engine has completed.
     failed: int = 0
 
     @property
@@ -118,7 +120,7 @@ class Engine:
 class Fleet:
     """Monitors the engines, and selects those that may receive a request.
 
-    The `engines` list is replaced but never mutated, so that the metrics thread can read it.
+    The metrics thread reads the `engines` list without a lock, so never modify that list in place.
     """
 
     def __init__(
@@ -151,9 +153,9 @@ class Fleet:
     async def serving(self, model: str, credentials: Headers) -> list[Engine]:
         """Returns the engines whose /v1/models lists `model`.
 
-        If no engine lists it, falls back to engines with an unknown model list, and then to all
-        engines. An engine may still load the model on demand as a LoRA adapter, or will return an
-        accurate error.
+        If there are none, returns the engines whose models are still unknown, or else all engines.
+        The request is still worth sending: the model may be a LoRA adapter that loads on demand.
+        Otherwise, the client gets the engine's own error message.
         """
         now = self._clock()
         known = any(model in (each.models or ()) for each in self.engines)
@@ -179,17 +181,19 @@ class Fleet:
         return engine.health.state(self._clock())
 
     def computes(self, engine: Engine) -> bool:
-        """Returns whether the engine is up, or is stalled and due for a trial request."""
+        """Returns whether the engine can be given a request.
+
+        A stalled engine qualifies now and then, so that a request can test its recovery.
+        """
         return self.state(engine).rank.up
 
     def untried(self, engines: Sequence[Engine], tried: Collection[Engine]) -> list[Engine]:
-        """Returns the eligible engines that have not been tried for this request.
+        """Returns the engines that have not been tried yet for this request.
 
-        While any engine is up, sleeping engines are excluded, because a request would hang there.
-        If none is up, as when an RL trainer has paused them all, the request may wait at a sleeping
-        engine.
+        Sleeping engines are normally left out, because the request would hang there.
         """
         listed = [each for each in engines if each.listed]
+        # If every engine is asleep or down, as during RL training, a request waits for a wake-up.
         if any(map(self.computes, listed)):
             listed = [each for each in listed if self.state(each) is not State.ASLEEP]
         return [each for each in listed if each not in tried]
@@ -204,17 +208,16 @@ class Fleet:
     ) -> list[Engine]:
         """Returns the healthiest engines, sorted with the least busy first.
 
-        Among equally busy engines, the least recently used comes first. Engines whose role equals
-        the `avoid` argument are used only if no other engine is up. If the request is a retry, only
-        the engines with the fewest recent errors are returned.
-
-        A stalled engine is occasionally sent a trial request, to see whether it produces tokens
-        again. Pass `trial=False` if the conductor cannot observe this request's first token.
+        Among equally busy engines, the least recently used comes first. `avoid` names a role, such
+        as "prefill", whose engines are a last resort.
         """
 
         def preference(engine: Engine) -> tuple[bool, bool, State, int]:
+            # A retried request goes to the engines with the fewest recent errors.
             errors = engine.health.errors if retried else 0
             state = self.state(engine)
+            # A stalled engine gets an occasional request, to test whether it produces tokens again.
+            # Callers pass `trial=False` if they cannot see whether their request produces a token.
             rank = State.STALLED if state is State.ON_TRIAL and not trial else state.rank
             return not rank.up, engine.role == avoid, rank, errors
 
@@ -285,13 +288,16 @@ class Fleet:
         number = next(i for i in itertools.count() if i not in taken)
         self._conductor.make_room(number)
         engine = self._known[url] = Engine(number, url, role, Endpoint(url, session))
-        # The new engine may reuse a removed engine's number, and must not inherit its prefixes.
+        # Engine ids are reused, so forget the cached prefixes of the last engine with this id.
         self.forget_cache(engine)
         return engine
 
     async def _watch(self, engine: Engine) -> None:
-        """Probes and scrapes an engine every WATCH_S, and sooner when it becomes suspect."""
-        # Track the usual health check latency, so that SGLang's normal 1 s does not count as late.
+        """Checks an engine's health and reads its metrics every WATCH_S seconds.
+
+        A late response or a broken connection triggers the next check early.
+        """
+        # SGLang's /health normally takes 1 s, so allow for each engine's usual response time.
         usual_s = 0.0
         while True:
             engine.suspected.clear()
@@ -304,10 +310,10 @@ class Fleet:
                 await self.scrape(engine)
             except EngineFailed as error:
                 # If the conductor itself is out of sockets or memory, the engine is not to blame.
-                # Still mark an engine down if it never answered: this host may lack IPv6.
-                # Missing IPv6 support gives the same error as running out of ports.
+                # Connecting over IPv6 from a host without IPv6 also gives the "out of ports" error.
+                # An engine that has never passed a health check is marked down, whatever the error.
                 if error.kind is not Failure.SHORTAGE or engine.passed_s == math.inf:
-                    # After a restart, the engine may support different sleep status URLs.
+                    # A restart may add routes such as /is_sleeping, so forget which were missing.
                     engine.sleep_pages = SLEEP_PAGES
                     self.observe(engine, Event.FAILED, str(error))
             except Exception as error:  # An uncaught error would end this monitoring task silently.
@@ -327,7 +333,7 @@ class Fleet:
             self.forget_cache(engine)
         engine.passed_s = now
         self.observe(engine, Event.PROBE_PASSED)
-        # Sleep reports are ignored while an engine is down, so apply the latest one now.
+        # A sleeping engine also passes its health check, so mark it as asleep again.
         if engine.says_asleep:
             self.observe(engine, Event.SLEEPS)
         if engine.queue.overdue(now):
@@ -336,11 +342,9 @@ class Fleet:
     async def scrape(self, engine: Engine, credentials: Headers = ()) -> None:
         """Refreshes the engine's metrics, model list and sleep state.
 
-        Scrapes can overlap, so each has a sequence number:
-
-        1. Periodic scrape 7 reads that the engine is awake, and waits for a slow /metrics.
-        2. A client calls /sleep, and the resulting scrape 8 marks the engine as asleep.
-        3. Scrape 7 completes. Its metrics and sleep state are discarded, because 8 is newer.
+        Two calls can overlap, and the older one must not overwrite the newer one's results. For
+        example, a slow call sees the engine awake, and a later call sees it asleep. If the slow
+        call finishes last, its metrics and sleep state are discarded.
         """
         running, sent = engine.endpoint.running, engine.endpoint.sent
         number = engine.scrapes_begun = engine.scrapes_begun + 1
@@ -383,9 +387,9 @@ class Fleet:
         return True if any(said.values()) else None if silent else False
 
     def _sleeps(self, engine: Engine) -> None:
-        """Marks an engine as asleep, and moves the requests that are stuck there to other engines.
+        """Marks an engine as asleep, and retries its newest unanswered requests on other engines.
 
-        A request stays if no healthy engine serves its model, because it has nowhere else to go.
+        A request keeps waiting here if no healthy engine serves its model.
         """
 
         def served_elsewhere(model: str) -> bool:

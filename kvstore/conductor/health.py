@@ -20,7 +20,7 @@ DOWN_S: Final = 10.0  # An engine stays down for at least this long after its la
 TRIAL_S: Final = 60.0
 # An engine is marked down after it fails this many valid requests in a row.
 STRIKES_MAX: Final = 3
-# An engine counts as stalled after this many clients in a row give up on a late response.
+# An engine counts as stalled after 3 clients in a row give up waiting for an overdue first token.
 ABANDONED_MAX: Final = 3
 
 
@@ -58,13 +58,13 @@ class Event(Enum):
     NO_ROOM = auto()
     SLEEPS = auto()
     AWAKE = auto()
-    NO_TOKENS = auto()  # A first token is far overdue, or ABANDONED_MAX clients gave up waiting.
-    # The engine was sent a request whose TTFT can be measured, such as a streaming request.
+    NO_TOKENS = auto()  # A first token is far overdue, or several clients gave up waiting for one.
+    # The conductor has sent a generation request to the engine.
     SENT = auto()
     FIRST_TOKEN = auto()
 
 
-# This table maps each event to the states in which it applies, and to the resulting state.
+# `TRANSITIONS` maps each event to (the states in which it has an effect, the new state).
 TRANSITIONS: Final[Mapping[Event, tuple[set[State], State]]] = {
     Event.PROBE_PASSED: ({State.SUSPECT, State.DOWN}, State.HEALTHY),
     Event.FAILED: (set(State), State.DOWN),
@@ -83,7 +83,7 @@ class Health:
 
     def __init__(self) -> None:
         self._state, self._since_s = State.HEALTHY, -math.inf
-        # `errors` counts this engine's consecutive failed requests, whatever their cause.
+        # `errors` counts the requests in a row that ended in a server error or a disconnect.
         self.errors = 0
         # `_strikes` counts requests that failed on this engine but then succeeded on another.
         self._strikes = 0
@@ -91,7 +91,7 @@ class Health:
         self._abandoned = 0
 
     def state(self, now: float) -> State:
-        """Returns the state at `now`, taking into account that BUSY and STALLED expire."""
+        """Returns the engine's state at time `now`. The BUSY and STALLED states time out."""
         if self._state is State.BUSY and now >= self._since_s + BUSY_S:
             return State.HEALTHY
         if self._state is State.STALLED and now >= self._since_s + TRIAL_S:

@@ -29,11 +29,11 @@ from kvstore.paged.groups import shard_keys
 from kvstore.spec import BlockSpec
 from kvstore.tokens import Token
 
-# A prefix match times out after this long, and the request is then routed without the master.
+# If the master takes longer than ANSWER_S to match a prefix, the request is routed without it.
 ANSWER_S: Final = 0.25
 LOOK_S: Final = 5.0  # The lists of nodes and namespaces are refreshed at this interval.
 LOOK_MOST_S: Final = 1.0
-# The conductor compares the masters at this interval, and uses the one with the most live nodes.
+# Every COMPARE_S seconds, the conductor switches to the master that sees the most live nodes.
 COMPARE_S: Final = 5.0
 RETRY_S: Final = 0.5  # While no master answers, the conductor retries at this interval.
 REPLICATE_S: Final = 10.0  # `REPLICATE_S` is the timeout of a Replicate call to the master.
@@ -44,13 +44,11 @@ TROUBLE: Final = (grpc.aio.AioRpcError, asyncio.TimeoutError)
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """Holds the length, in tokens, of a prompt's cached prefix in the store.
+    """Says how many leading tokens of a prompt are cached in the store."""
 
-    The `beside` field maps each engine to the length on its local store node. The `anywhere` field
-    is the maximum over all nodes.
-    """
-
+    # `beside` maps each engine to the number of prompt tokens cached on its local store node.
     beside: dict[Identity, int] = field(default_factory=dict)
+    # `anywhere` is the number of prompt tokens that every engine could load from some store node.
     anywhere: int = 0
 
 
@@ -84,13 +82,13 @@ class Holders:
         self._trouble = self._copy_trouble = ""
         self._answers = False  # `_answers` is True if the current master answered its last call.
         self._background: list[asyncio.Future[None]] = []
-        self._specs: dict[bytes, BlockSpec] = {}  # The specs are keyed by namespace id.
+        # `_specs` maps each namespace id to the settings needed to compute its block keys.
+        self._specs: dict[bytes, BlockSpec] = {}
         self._nodes: list[pb.Node] = []
-        self._strays: set[str] = (
-            set()
-        )  # Each unknown node is remembered, so it is logged only once.
+        # `_strays` has the node addresses that were already logged as unknown to the master.
+        self._strays: set[str] = set()
         self._replicating: dict[tuple[str, bytes], asyncio.Future[None]] = {}
-        # This counter records how many prefix replications the conductor has started.
+        # `replicated` counts the prefixes that the master has agreed to copy to an engine's node.
         self.replicated = 0
 
     def _within(self, timeout_s: float) -> dict[str, Any]:
@@ -167,19 +165,16 @@ class Holders:
         self._nodes = list(nodes.nodes)
 
     def node_of(self, engine: Identity) -> str:
-        """Returns the address of the node that should receive an engine's blocks, or else ""."""
+        """Returns the address of the engine's local store node, or "" if it has no usable one."""
         nodes = self._nodes_of(engine)
         well = [node.address for node in nodes if not (node.suspect or node.draining)]
         return next(iter(well), "") if nodes else engine.node
 
     async def find(self, engines: Sequence[Identity | None], tokens: Any) -> Held:
-        """Returns how much of a prompt is stored in the engines' namespaces.
+        """Asks the master how much of a prompt the engines could load from the store.
 
-        The result is empty if no master answers, or if a failover overlaps the lookup:
-
-        1. This call asks master A, which identifies nodes by its own numbers.
-        2. Another call fails over to master B, and the node list is replaced with B's.
-        3. A's reply arrives. Its numbers do not match the node list, so it is discarded.
+        The result is empty if the master does not answer. It is also empty if the conductor
+        switches masters during the call, because each master numbers the nodes differently.
         """
         if not self._nodes:
             return Held()
@@ -189,7 +184,7 @@ class Holders:
                 "no engine names a namespace, routing by history. Engines need the kvstore "
                 "connector with the master's address, and their metrics on"
             )
-        # The master knows none of these engines' namespaces, so there is nothing to look up.
+        # Block keys cannot be computed for any of the engines, so skip the lookup.
         if not known:
             return Held()
         self._name_strays(known)
@@ -201,7 +196,7 @@ class Holders:
             found = await asyncio.gather(*(self._match(stub, s, tokens) for s in kinds.values()))
         except TROUBLE as error:
             self._lose(stub, error)
-        # If the master changed during the call, the reply's node numbers are invalid, so drop it.
+        # Each master numbers the nodes differently, so drop a reply from before a master failover.
         if stub is not self._masters.stub:
             return Held()
         self._report("")
@@ -214,10 +209,10 @@ class Holders:
         return Held(beside, min(max(each.values(), default=0) for each in found))
 
     def _sources(self, engine: Identity, engines: Sequence[Identity | None]) -> list[Identity]:
-        """Returns an `Identity` for each namespace that the engine can read and the master knows.
+        """Returns the namespaces that `engine` can load blocks from, each with its KV layout.
 
-        Block keys depend on the writer's KV layout, so each `Identity` comes from an engine that
-        writes to the namespace. If there is none, this engine's layout is assumed.
+        Block keys depend on the KV layout of the engine that wrote the blocks. If no writer is
+        known, the layout of `engine` is assumed. Namespaces unknown to the master are skipped.
         """
         writers = {each.namespace: each for each in (*engines, engine) if each}
         return [
@@ -261,9 +256,10 @@ class Holders:
         return engine.groups or (plain,)
 
     def _keys(self, engine: Identity, tokens: Any, primary: bool = False) -> list[Any]:
-        """Returns the block keys of each KV cache group, as arrays of shape (ranks, blocks, 32).
+        """Returns the prompt's 32-byte block keys, as one array per KV cache group.
 
-        If `primary` is True, only the first group and rank 0 are included.
+        Each array has the shape (TP ranks, blocks, 32). With `primary=True`, only the first group
+        and rank 0 are included.
         """
         spec, found = self._specs[engine.namespace], []
         chain = make_keys(spec, tokens).array
@@ -279,7 +275,7 @@ class Holders:
 
         `sources` lists the namespaces to search. A block may be in any of them.
         """
-        # A concurrent refresh may have removed a namespace.
+        # Skip any namespace that has disappeared from the master's list since the lookup began.
         sources = [each for each in sources if each.namespace in self._specs]
         if not sources:
             return {}
@@ -302,9 +298,9 @@ class Holders:
         return [node for node in self._nodes if engine.host and node.host == engine.host]
 
     def _name_strays(self, engines: Collection[Identity]) -> None:
-        """Warns once about each node that an engine reports but the master does not know.
+        """Warns if an engine is configured with a store node that the master does not know.
 
-        Placement and routing ignore such a node.
+        Such an address is ignored when placing blocks and routing requests. It is logged only once.
         """
         for node in {each.node for each in engines if each.node and not self._nodes_of(each)}:
             if node not in self._strays:
@@ -313,7 +309,7 @@ class Holders:
                 self._log.write("warning", "an engine names a node that the master lacks", fields)
 
     def _lose(self, stub: Any, error: BaseException, quiet: bool = False) -> None:
-        """Fails over after an error on `stub`, unless another call has already done so."""
+        """Switches to the next master after a failed call, if no other call has done so yet."""
         if stub is not self._masters.stub:
             return
         self._leave()
@@ -323,7 +319,8 @@ class Holders:
         refused = isinstance(error, grpc.aio.AioRpcError) and error.code().name == "UNAUTHENTICATED"
         if refused and self._token.secrets[0]:
             why = "it refuses the token of --token-file"
-        if "http" in why.lower():  # An HTTP error suggests that the port is not a gRPC port.
+        # An error that mentions HTTP suggests that --master points to a plain HTTP port, not gRPC.
+        if "http" in why.lower():
             why += "; this must be the master's port for gRPC, 7501 by default"
         self._report(f"the master does not answer, routing by history: {why}")
 
@@ -337,7 +334,8 @@ class Holders:
 def _leading_runs(chains: Sequence[Any]) -> dict[int, int]:
     """Returns how many of the prompt's leading blocks each node holds.
 
-    `chains` has one reply of the Locate RPC per namespace. A block may be in any of the namespaces.
+    The prompt was looked up in several namespaces, and `chains` has the master's reply for each.
+    A node holds a block if any of the replies says so.
     """
     runs: dict[int, int] = {}
     for block, located in enumerate(zip(*chains, strict=True)):

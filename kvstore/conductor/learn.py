@@ -19,14 +19,14 @@ from kvstore.conductor.cost import CostModel
 from kvstore.conductor.fit import factors_of
 
 WINDOW: Final = 200  # Each latency formula is fitted to at most this many recent measurements.
-# A full regression needs this many samples. Until then, only an overall scale factor is fitted.
+# With fewer than 5 latency samples, the initial cost model is only scaled up or down as a whole.
 FITTED_FROM: Final = 5
 ROUNDS: Final = 5  # A fit runs this many rounds of iteratively reweighted least squares.
-# Relative errors below this value count as noise. Samples with larger errors are down-weighted.
+# A latency sample gets less weight in the fit if it is more than 5% away from the prediction.
 NOISE: Final = 0.05
 # This `rcond` value for numpy's lstsq keeps the fit stable when terms are nearly collinear.
 ALIKE: Final = 0.005
-# Fitted costs are kept above zero, or routing would ignore cache hits or engine load.
+# A learned cost of zero would make routing ignore cache hits or load, so `FLOOR` sets a minimum.
 FLOOR: Final = 0.01
 # The default cost model describes no real hardware, so it is never used to reject requests.
 # Until latencies are measured, these made-up costs favour engines with cache hits and little load.
@@ -47,9 +47,10 @@ UNKNOWN: Final = CostModel(
 
 
 def prefill_terms(tokens: int, cached: int, copied: int, steps: int = 0) -> list[float]:
-    """Returns the regression features of one prefill. They are summed for a batch of prefills.
+    """Returns the regression features that predict the duration of one prefill.
 
-    `steps` is the number of decode steps that the measured time includes.
+    A non-streamed request can only be timed as a whole, including its decode steps. `steps` is the
+    number of those steps.
     """
     return [1, tokens, tokens - cached, tokens * tokens - cached * cached, copied, steps]
 
@@ -69,7 +70,7 @@ class Formula:
 
     @property
     def fitted(self) -> bool:
-        """Returns whether there are enough samples for a full fit."""
+        """Returns whether there are enough samples to fit each regression weight separately."""
         return len(self._samples) >= FITTED_FROM
 
     def observe(self, terms: Sequence[float], seconds: float) -> None:
@@ -103,7 +104,7 @@ class Formula:
 
 
 class Learner:
-    """Learns the latencies of one model's engines, starting from the cost model `given`, if any."""
+    """Learns one model's prefill and decode times. `given` is an optional initial cost model."""
 
     def __init__(self, given: CostModel | None) -> None:
         self._given = given is not None
@@ -157,7 +158,10 @@ class Learner:
         )
 
     def prefilled(self, terms: Sequence[float], seconds: float) -> None:
-        """Records the duration of a prefill batch. `terms` is the sum of its `prefill_terms`."""
+        """Records how long a batch of prefills took.
+
+        `terms` has the regression features from `prefill_terms`, summed over the batch's prompts.
+        """
         self.prefill.observe(terms, seconds)
         if not terms[-1]:
             self._prompts_s += (seconds / terms[0] - self._prompts_s) / 4

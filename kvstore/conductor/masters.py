@@ -26,8 +26,9 @@ OWN_CONNECTION: Final = (("grpc.use_local_subchannel_pool", 1),)
 class Masters:
     """Keeps a gRPC connection to one of the cluster's masters, and can fail over to another.
 
-    `ca` is the masters' CA certificate, or None for plaintext. `call_s` must be at least the
-    longest timeout of any call. The constructor raises InvalidArgument if `ca` is unusable.
+    `ca` is the masters' CA certificate file, or None for plaintext. A bad file raises
+    InvalidArgument. After a failover, the old connection stays open for `call_s` seconds. No call
+    may have a longer timeout than that.
     """
 
     def __init__(self, addresses: Sequence[str], ca: Path | None, call_s: float, log: Log) -> None:

@@ -16,13 +16,13 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-# Models typically use this many tokens for one media item, regardless of its size in bytes.
+# `TOKENS` has the typical token count of one image, clip or file, regardless of its size in bytes.
 TOKENS: Final = {"image": 1024, "audio": 1024, "file": 2048, "video": 4096}
-# Beyond this total of media tokens in a prompt, each further image or clip gets just a few tokens.
+# Once a prompt's media add up to 65,536 tokens, each further item is counted as only 8 tokens.
 MEDIA_TOKENS_MAX: Final = 1 << 16
 DIGEST_TOKENS: Final = 8
-TOKEN_BYTES: Final = 4  # One token is assumed to cover this many bytes of text.
-# `_KINDS` maps a content part's `type` (or a field name, if it has no type) to its kind of media.
+TOKEN_BYTES: Final = 4  # Without a tokenizer, every 4 bytes of text count as one token.
+# `_KINDS` says whether a part of a chat message is an image, audio, video or a file.
 _KINDS: Final = {
     "audio": "audio",
     "audio_embeds": "audio",
@@ -46,13 +46,13 @@ _KINDS: Final = {
 }
 # These fields of messages and tool results can contain nested content parts.
 _NESTING: Final = ("content", "output")
-# Clients move `cache_control` on every chat turn, so it is ignored to keep the prefix stable.
+# Clients move the `cache_control` field on every chat turn, so prefix matching ignores it.
 _UNSTABLE: Final = "cache_control"
 
 
 @dataclass(frozen=True, slots=True)
 class Medium:
-    """Identifies one media item. `digest` hashes its content part, with the inline data or URL."""
+    """Identifies one image, clip or file in a prompt. `digest` is the hash of its JSON object."""
 
     kind: str
     digest: bytes
@@ -100,7 +100,10 @@ def text_of(pieces: Iterable[Piece]) -> str:
 
 
 def cut_at_media(messages: list[Any]) -> tuple[list[Any], list[Piece]]:
-    """Splits a chat at its first media item into the messages before and the remaining pieces."""
+    """Splits a chat just before its first image or other media item.
+
+    Returns the first part as chat messages, and the rest as a flat list of texts and media items.
+    """
     for number, message in enumerate(messages):
         pieces = list(pieces_of(message.get("content"))) if isinstance(message, dict) else []
         for at, piece in enumerate(pieces):
@@ -111,9 +114,10 @@ def cut_at_media(messages: list[Any]) -> tuple[list[Any], list[Piece]]:
 
 
 def estimate(pieces: Iterable[Piece], tokens_max: int) -> tuple[npt.NDArray[np.uint32], int]:
-    """Converts text and media to placeholder token ids, without a tokenizer.
+    """Makes up token ids for text and media, without a tokenizer.
 
-    Returns at most `tokens_max` ids, and the number of those ids that stand for media.
+    Equal content gets equal ids, so prefix matching still works. Returns at most `tokens_max` ids,
+    and how many of them stand for media.
     """
     packed, of_media = bytearray(), 0
     for piece in pieces:

@@ -14,8 +14,9 @@ from kvstore.config import parse_bytes, split_addresses
 from kvstore.errors import InvalidArgument
 
 ROLES: Final = ("engine", "prefill", "decode")  # The role "engine" runs both prefill and decode.
-DNS: Final = "dns+"  # With this URL prefix, every address of the host name is a separate engine.
-# A prefill of fewer tokens than this is cheap enough to run on the decode engine.
+# For a URL such as dns+http://NAME:8000, each IP address of NAME is a separate engine.
+DNS: Final = "dns+"
+# With fewer than LOCAL_TOKENS uncached tokens, the decode engine runs the prefill itself.
 LOCAL_TOKENS: Final = 256
 # Request bodies are limited, because each is held in memory and parsing it blocks the event loop.
 BODY_MAX: Final = "64MiB"
@@ -47,7 +48,7 @@ class ServeOptions:
     engines_file: Path | None = None
     master: str | None = None
     master_ca: Path | None = None
-    token_file: Path | None = None  # This file has the token for authenticating to the master.
+    token_file: Path | None = None  # `token_file` holds the auth token for calls to the master.
     world_size: int = 1
     router: str = ""
     admission: str = "none"

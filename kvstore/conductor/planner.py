@@ -22,7 +22,10 @@ HANDOVER_COOLDOWN_S: Final = 10.0
 
 
 class Planner:
-    """Builds an `Outlook` for each request. `learners` maps each base model to its cost learner."""
+    """Tells the scheduler which engines could serve a request, and how busy they are.
+
+    `learners` holds the learned cost model of each base model.
+    """
 
     def __init__(self, options: ServeOptions, objectives: Objectives, fleet: Fleet) -> None:
         self._options, self._objectives, self._fleet = options, objectives, fleet
@@ -41,10 +44,10 @@ class Planner:
             for each in engines
             if each.identity in prompt.held.beside
         }
-        # The prefill has already saved the KV, so every decode engine can load the whole prompt.
+        # On a retry after a successful prefill, the whole prompt's KV is already saved.
         if context.transfer_params is not None:
             held = {each.number: len(prompt.tokens) // size for each in engines}
-        # If all engines are idle, admit borderline requests, since the cost model may be wrong.
+        # Predictions can be wrong, so idle engines reject only prompts that can never meet the SLO.
         loaded = any(each.queue.flights or each.queue.others_running for each in engines)
         may_refuse = not context.attempts and (loaded or bool(self.why_never(prompt)))
         return Outlook(
@@ -86,24 +89,24 @@ class Planner:
 
         if all(feeders_of(each) == prefill for each in decode):
             return prefill, decode
-        # Avoid engine pairs whose KV transfer just failed, or the prompt would be prefilled twice.
+        # A failed KV transfer means a second prefill, so avoid engine pairs that just failed.
         alike = [each for each in decode if each.readable == decode[0].readable]
         return (feeders, alike) if (feeders := feeders_of(alike[0])) else (alike, [])
 
     def why_never(self, prompt: ParsedPrompt, cached: int = 0) -> str:
-        """Returns why a prompt would miss a latency SLO even on an idle engine, or else "".
+        """Checks whether a prompt would miss a latency SLO even on an idle engine.
 
-        Tokens of images and other media are not counted, because their number is only a rough
-        estimate and should not cause a permanent rejection.
+        Returns the reason, or "" if the prompt may meet the SLOs. Media tokens are left out,
+        because their count is too rough to justify a permanent rejection.
         """
         tokens = len(prompt.tokens) - prompt.media_tokens
         return self.why_never_for(prompt.base_model, tokens, min(cached, tokens))
 
     def why_never_for(self, model: str, tokens: int, cached: int = 0) -> str:
-        """Returns why a prompt of this length can never meet the latency SLOs, or else "".
+        """Returns why a prompt of this length can never meet the latency SLOs, or "" if it may.
 
-        Such a rejection is permanent, so the configured and the learned cost model must agree on
-        it. Without a configured cost model, the result is always "".
+        The client will be told not to retry, so one prediction is not enough. Both the user's cost
+        model and the learned one must predict a miss. If the user gave no cost model, returns "".
         """
         given = self._options.cost
         if given is None or self._options.admission == "none":
