@@ -32,8 +32,10 @@ _SHOWN_NAME_MAX = 32
 def resolve_keys(
     spec: BlockSpec, keys: KeysLike
 ) -> tuple[npt.NDArray[np.uint8], int, list[str | bytes]]:
-    """Returns (key array, namespace version, key strings). Version 0 means the current version. The
-    list of strings is empty unless the caller passed strings as keys.
+    """Converts the keys of a call to a tuple: (key array, namespace version, string keys).
+
+    A version of 0 means that the call should use the namespace's current version. The tuple's last
+    item has the caller's original keys if they are strings, and is empty otherwise.
     """
     if isinstance(keys, Keys):
         if keys.namespace_id not in (None, spec.namespace_id):
@@ -89,7 +91,10 @@ def check_skip(skip_blocks: int, count: int) -> int:
 
 
 def fixed_length(spec: BlockSpec, block_bytes: int | None) -> int:
-    """Returns the block size in bytes: the spec's, or `block_bytes` if the spec has none."""
+    """Returns the block size in bytes, which comes from `spec` or from the `block_bytes` argument.
+
+    Raises InvalidArgument if the size is missing or invalid, or if the two disagree.
+    """
     fixed, block_bytes = spec.block_bytes, as_int(block_bytes)
     if block_bytes is None:
         if fixed is None:
@@ -115,7 +120,10 @@ def sources(spec: BlockSpec, blocks: Any, count: int, skip_blocks: int) -> _core
 
 
 def buffers_of(spec: BlockSpec, blocks: Any, count: int, *, writable: bool) -> _core.Buffers:
-    """Describes the memory of `count` whole blocks. Pass `writable=True` for a get's targets."""
+    """Wraps the caller's buffers for `count` blocks, so that the C++ core can access them.
+
+    A get passes `writable=True`, because it writes into the buffers.
+    """
     if count == 0 and hasattr(blocks, "__len__") and len(blocks) == 0:
         blocks = ()
     check_shape(spec, blocks)
@@ -146,7 +154,7 @@ def check_shape(spec: BlockSpec, blocks: Any) -> None:
         if shape is not None and shape[1:] != expected and len(shape) == len(expected) + 1:
             _compare(spec, tuple(shape), (shape[0], *expected))
     except (TypeError, RuntimeError):
-        # If the shape cannot be read, the C++ core rejects the object later.
+        # Ignore a tensor whose `.shape` is unreadable, because the C++ core rejects it later.
         return
 
 

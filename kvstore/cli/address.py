@@ -51,10 +51,10 @@ AsMaster = Annotated[
 
 
 def given_address(connect: str | None, other: str | None) -> str | None:
-    """Returns the address given on the command line, or None.
+    """Returns the store address from the command line, or None if there is none.
 
-    The address comes from --connect, or from an older syntax (`other`). Raises InvalidArgument if
-    it is empty, or if two different addresses are given.
+    `connect` is the value of --connect. `other` is an address given in the older way, as an
+    argument or with --master. Raises InvalidArgument if the address is empty or the two differ.
     """
     if connect is not None and other is not None and connect != other:
         raise InvalidArgument(
@@ -68,10 +68,10 @@ def given_address(connect: str | None, other: str | None) -> str | None:
 
 
 def store_address(connect: str | None, other: str | None = None, *, changes: bool = False) -> str:
-    """Returns the address from the command line, or else KVSTORE_ADDRESS, or else the local master.
+    """Picks the store's address: the command line first, then KVSTORE_ADDRESS, then localhost.
 
-    A command that modifies the cluster passes `changes=True`. The user is then told if
-    KVSTORE_ADDRESS selected the cluster. Raises InvalidArgument.
+    Commands that modify the cluster pass `changes=True`. They print a notice when the address comes
+    from KVSTORE_ADDRESS. Raises InvalidArgument.
     """
     if (given := given_address(connect, other)) is not None:
         return given

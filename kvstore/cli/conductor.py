@@ -18,7 +18,7 @@ from kvstore.conductor.router import ROUTERS
 from kvstore.errors import InvalidArgument
 
 PORT: Final = 8080
-# On shutdown, running responses get this long to finish, which is enough for most of them.
+# By default, shutdown waits up to `DRAIN_S` seconds, which lets most running responses finish.
 DRAIN_S: Final = 60.0
 OBJECTIVES: Final = Objectives()
 

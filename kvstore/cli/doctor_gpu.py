@@ -98,8 +98,9 @@ def examine_gpus(
 
 
 class _Steps:
-    """Runs the GPU checks in order. `name` is the current step, and `advice` says what to do if
-    that step fails.
+    """Runs the GPU checks in order.
+
+    After an exception, `self.name` says which check failed, and `self.advice` says how to fix it.
     """
 
     def __init__(
@@ -107,7 +108,7 @@ class _Steps:
     ) -> None:
         self._folder, self._ranks, self._progress = folder, ranks, progress
         self._planned_bytes, self.name, self.advice = planned_bytes, "", ""
-        # Use at most 1/6 of the available RAM, as rank buffers and earlier tests also hold memory.
+        # Keep the test pool small, as RAM must also fit the ranks' buffers and the previous pool.
         self._pool_bytes = min(
             planned_bytes, _POOL_BYTES_MAX, _core.host_memory()["available"] // 6
         )
@@ -182,7 +183,7 @@ class _Steps:
         sample = size_text(int(min(cost["pinned_bytes"] for cost in costs)))
         yield Finding(self.name, "ok", f"each GPU has pinned {sample}, which is scaled to {size}")
         seconds = [cost["seconds"] * planned / cost["pinned_bytes"] for cost in costs]
-        # Allow at least one second for pinning, because the timing includes connection setup.
+        # The time limit for pinning is at least 1 s, because the measurement includes connecting.
         most_s = max(1.0, _PIN_S_PER_GIB_MAX * planned / _GIB)
         yield at_most(f"time to pin {size}", seconds, most_s, "s", _PIN_ADVICE)
         mib = [cost["gpu_bytes"] * planned / cost["pinned_bytes"] / _MIB for cost in costs]

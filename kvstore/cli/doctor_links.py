@@ -13,7 +13,7 @@ from kvstore.cli.doctor_memory import Finding
 
 # This table maps a link speed in GT/s to its PCIe generation.
 _GENERATIONS: Final = {"2.5": 1, "5": 2, "8": 3, "16": 4, "32": 5, "64": 6}
-# A thread checksums about 10 GB/s, so five are needed to keep up with one GPU's PCIe 5 link.
+# Each GPU needs five checksum threads, at about 10 GB/s each, to keep up with a PCIe 5 link.
 _CHECKERS_MIN: Final = 5
 
 

@@ -12,13 +12,16 @@ from kvstore.config import size_text
 NO_LIMIT: Final = 2**64 - 1
 EXAMPLE_BYTES: Final = 100 << 30
 TIB: Final = 1 << 40
-SPARE_BYTES: Final = 64 << 20  # A store leaves this much host memory free when it starts.
+# To start, a store needs `SPARE_BYTES` of free host memory on top of its pool and page tables.
+SPARE_BYTES: Final = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One line of the doctor's output. The state "note" marks something that works but could be
-    better, or an optional feature that is missing.
+    """The result of one check of `kvstore doctor`.
+
+    `state` is "ok", "note" or "broken". A note means that something could work better, or that an
+    optional feature is missing.
     """
 
     about: str
@@ -61,7 +64,7 @@ def _sizing(
     host: _core.HostMemory, dram_bytes: int | None, ranks: int, in_huge_pages: bool
 ) -> Finding:
     pool = dram_bytes or EXAMPLE_BYTES
-    # The page table estimate ignores transparent huge pages, as the kernel may not grant them.
+    # Count only on reserved huge pages, because the kernel might not grant transparent ones.
     tables = sizing.page_table_bytes(
         pool, sizing.HUGE_PAGE_BYTES if in_huge_pages else sizing.PAGE_BYTES
     )

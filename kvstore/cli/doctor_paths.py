@@ -32,8 +32,9 @@ def nearest_nics(gpus: Sequence[str], root: str = "") -> Iterator[Finding]:
 
 
 def tried_paths(addresses: str, spec: kvstore.BlockSpec, secret: bytes) -> list[Finding]:
-    """Tests each TCP path to a node that has several. `addresses` is a comma-separated list of that
-    node's addresses.
+    """Checks that a node with several network addresses answers over TCP on each of them.
+
+    `addresses` is a comma-separated list.
     """
     try:
         with kvstore.connect(

@@ -17,7 +17,7 @@ from kvstore.errors import InvalidArgument, NodeUnavailable
 
 TIMEOUT_NS: Final = 5 * 10**9
 POLL_S: Final = 0.2
-# If the master goes down, the command waits this long for it to restart and resume the drain.
+# If the master goes down during a drain, the command waits `MASTER_AWAY_S` seconds for its return.
 MASTER_AWAY_S: Final = 10.0
 COUNT_S: Final = 600.0
 FAILURES: Final = {
@@ -44,8 +44,8 @@ def drain_command(
     """Move a node's blocks to other nodes, so that it can be stopped. The most recently used blocks
     move first. A draining node receives no puts, and clients prefer other replicas for reads.
 
-    Each block is copied once. If the cluster is full, blocks older than everything on the other
-    nodes are not copied. When a drained node stops, it deletes the moved blocks from its SSD and
+    Each block is copied once. In a full cluster, the drain skips blocks that are too old for the
+    other nodes to keep. When a drained node stops, it deletes the moved blocks from its SSD and
     leaves the cluster. If blocks remain on its SSD, it instead counts as absent until
     --strike-off-s. Ctrl-C stops only the progress bar. The command contacts only the node, so
     KVSTORE_ADDRESS is not read.
@@ -127,7 +127,7 @@ def _follow(node: str, token: bytes) -> _core.DrainProgress:
     console = Console(stderr=True)
     columns = ("draining", BarColumn(), MofNCompleteColumn(), "blocks", TimeElapsedColumn())
     progress = _core.drain_at(node, token, "begin", TIMEOUT_NS)
-    # Wait for an unavailable master only after the drain has started. Before that, fail at once.
+    # Start with an expired deadline, so that the command fails at once if the node has no master.
     gives_up = time.monotonic()
     with Progress(*columns, console=console, disable=not console.is_terminal) as bar:
         task = bar.add_task("", total=None)

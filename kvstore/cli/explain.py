@@ -164,9 +164,9 @@ def _explain(
 ) -> Explanation | None:
     """Explains where the prompt's cached prefix ends.
 
-    Block keys depend on the tensor-parallel size, so each of `sizes` is tried and the best match is
-    used. Returns None if the keys cannot be computed, as with a secret salt or an unknown
-    BlockSpec.
+    Block keys depend on the engine's TP size, so this function tries each TP size in `sizes` and
+    keeps the longest match. Returns None if it cannot compute the keys, because the namespace has a
+    secret salt or an unknown BlockSpec.
     """
     if not space.spec or "salt" in space.spec:
         return None

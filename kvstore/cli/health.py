@@ -43,8 +43,10 @@ class Health:
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """One server's reply to a health query. `status` is set only for masters, and `report` only for
-    masters of release 0.5 or later.
+    """One server's reply to a health query.
+
+    `status` has a master's role and state, and is None for a node. `report` is the master's view of
+    the whole cluster's health, which masters send since release 0.5.
     """
 
     server: str
@@ -67,7 +69,7 @@ def health_at(servers: str, token: bytes) -> Health:
     that do not reply are added as problems. Raises KvstoreError if no server replies.
     """
     named = [servers] if "/" in servers else each_master(servers)
-    # A single server is queried in the main thread, so that Ctrl-C can interrupt the wait.
+    # If there is only one server, skip the thread pool so that Ctrl-C can interrupt the query.
     if len(named) == 1:
         results = [_ask(named[0], token)]
     else:
@@ -100,10 +102,10 @@ def health_at(servers: str, token: bytes) -> Health:
 
 
 def _own_problems(answer: _Answer) -> list[Problem]:
-    """Returns the health problems of the master that sent this reply.
+    """Returns the health problems that concern the replying master itself.
 
-    The master's own health report is preferred, because it filters out brief stalls. Without a
-    report, the problems are derived from the master's current status.
+    Since release 0.5, a master lists its own problems and leaves out brief stalls. For an older
+    master, this function infers the problems from the master's current status.
     """
     if (own := answer.status) is None:
         return []
@@ -114,8 +116,9 @@ def _own_problems(answer: _Answer) -> list[Problem]:
 def _with_unanswered(problems: list[Problem], errors: Mapping[str, KvstoreError]) -> list[Problem]:
     """Adds a health problem for each master that this command could not reach.
 
-    If the cluster already reports at least as many unreachable masters, nothing is added. They are
-    probably the same masters under their etcd names, and would appear twice.
+    The cluster may already report those masters, but under their etcd names. To avoid duplicates,
+    this function compares counts. For example, it adds nothing if two masters did not answer and
+    the cluster already reports two as unreachable.
     """
     silent = [each for each in problems if each.cause == "master_silent"]
     if len(errors) <= len(silent):

@@ -38,7 +38,9 @@ class NodeCommand(TyperCommand):
     """A command whose errors name the environment variable or config file that set a bad value."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parses the arguments, and adds the source of an invalid value to the error message."""
+        """Parses the arguments. If a bad value comes from an environment variable or the config
+        file, the error message says so.
+        """
         try:
             return super().parse_args(ctx, args)
         except typer.BadParameter as error:

@@ -74,7 +74,10 @@ def model_demo(name: str, prompt_tokens: int, node: NodeAddress | None, *, as_js
 
 
 def _speedup(rows: list[dict[str, Any]]) -> float | None:
-    """Returns the median TTFT speedup over prompts with more than 50% cache hits, or None."""
+    """Returns the median TTFT speedup from using the store.
+
+    A prompt is included if more than half of its tokens were cached. Returns None if none qualify.
+    """
     hits = [row for row in rows if 2 * row["cached_tokens"] > row["prompt_tokens"]]
     ratios = [float(row["ttft_without_s"] / row["ttft_with_s"]) for row in hits]
     return statistics.median(ratios) if ratios else None

@@ -116,9 +116,9 @@ def plan_command(
         ),
     ] = None,
 ) -> None:
-    """Estimate, for a range of store sizes, how many hits the store adds to the engines' own
-    caches. The traffic comes from a running cluster or a trace. Given prices and a prefill speed,
-    also find the cheapest size. With a trace, KVSTORE_ADDRESS is not read.
+    """Estimate how much prefill the store would save at different sizes, beyond what the engines'
+    own caches save. The traffic comes from a running cluster or a trace. Given prices and a prefill
+    speed, also find the cheapest size. With a trace, KVSTORE_ADDRESS is not read.
 
     \b
     Examples:
@@ -175,7 +175,7 @@ def plan_command(
         return
     if demand:
         print(*headline_lines(demand), sep="\n")
-    # For a running store, print the table only if there is enough traffic for a forecast.
+    # A running store may have seen too little traffic for a forecast. If so, print no forecast.
     if demand is None or plan.hourly_tokens is not None:
         _print(plan, costs, cheapest)
         if plan.includes_engine_hits:

@@ -42,7 +42,7 @@ from kvstore.sim.live import Compared, LiveOptions, compare
 from kvstore.sim.paper import caveats, draw, row_of, tally, verdict, write_report
 
 LIVE: Final = LiveOptions()
-# The default cache capacities are the trace's working set divided by each of these numbers.
+# By default, the simulated caches hold 1/2, 1/5, 1/10 and so on of the trace's distinct blocks.
 SHARES: Final = (2, 5, 10, 30, 100)
 
 sim_app = typer.Typer(

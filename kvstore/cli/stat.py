@@ -57,8 +57,8 @@ def stat_command(
         ),
     ] = False,
 ) -> None:
-    """Show the health and usage of a cluster or a node, and how many hits it adds to the engines'
-    own caches.
+    """Show the health and usage of a cluster or a node. Also show what share of prompt tokens came
+    from the store, from the engines' own caches, and from prefill.
 
     \b
     Examples:
@@ -97,7 +97,7 @@ def _look(address: str, token: bytes) -> _Look:
         ) from None
     try:
         demand = demand_at(health.servers, token)
-    except NodeRefused:  # Servers before 0.3 lack hit statistics, so they refuse.
+    except NodeRefused:  # Servers older than release 0.3 reject the request for hit statistics.
         demand = None
     tenants = call(health.servers, token, {"do": "list"})["tenants"] if health.masters else []
     return _Look(health, demand, tenants)

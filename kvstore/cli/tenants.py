@@ -25,7 +25,7 @@ from kvstore.tokens import check_tenant, tenant_token
 ASK_S: Final = 3
 CHANGE_S: Final = 15
 ID_SHOWN: Final = 12
-# A plain number below this limit is rejected as a quota, because the user probably forgot the unit.
+# A small quota without a unit, such as `--dram 200`, is probably a mistake and is rejected.
 BARE_BYTES_MIN: Final = 4096
 TenantName = Annotated[str, typer.Argument(metavar="TENANT", help="As in BlockSpec(tenant=...).")]
 
@@ -62,7 +62,7 @@ def each_master(masters: str) -> list[str]:
     each: list[str] = []
     for master in (one.strip() for one in masters.split(",")):
         found = []
-        # An address that does not resolve is kept, so that the later request reports the error.
+        # Ignore DNS errors here. They are reported later, when the command contacts the master.
         with suppress(OSError, UnicodeError, InvalidArgument):
             host, port = split_address(master, "master")
             ips = sorted({str(at[0]) for *_, at in socket.getaddrinfo(host, port)})
@@ -119,7 +119,7 @@ def token(
             request = {"do": "generation", "tenant": check_tenant(tenant), "least": 0}
             generation = call(master, secret, request, CHANGE_S)["generation"]
         print(tenant_token(secret, tenant, generation).decode())
-        # Print this hint only on a terminal, or a script might capture it as part of the token.
+        # A script might capture this hint as part of the token, so print it only on a terminal.
         if master is None and sys.stderr.isatty():
             note(f"This is the first token of {plain(tenant)}. If it was revoked, give --connect.")
 
@@ -254,8 +254,8 @@ def clear(
     token_file: ClusterToken = None,
 ) -> None:
     """Remove all blocks of the selected namespaces from every node, including pinned blocks. An
-    offline node removes them when it returns. The exit code is 2 if clients may still read the
-    blocks from some node.
+    offline node removes them when it returns. The exit code is 2 if an unresponsive node might
+    still serve the blocks.
 
     \b
     Examples:
@@ -306,10 +306,10 @@ def clear(
 
 
 def _unheard(master: str, secret: bytes) -> list[str]:
-    """Returns the nodes that have not reported to the master since it started, so that their
-    namespaces are unknown.
+    """Returns the nodes that have been silent ever since the master started. The master does not
+    know which namespaces these nodes hold.
 
-    Masters before release 0.5 do not support this query, so the list is empty for them.
+    Returns an empty list if the master is older than release 0.5, which added this query.
     """
     try:
         return list(call(master, secret, {"do": "unheard"})["nodes"])

@@ -33,7 +33,10 @@ class Objectives:
 
 
 class DecodeForecast:
-    """Predicts how many requests will be decoding at a later time, if each takes `decode_s`."""
+    """Predicts how many requests will be decoding at a future time.
+
+    It assumes that every request decodes for `decode_s` seconds.
+    """
 
     def __init__(self, decode_s: float) -> None:
         self._decode_s = decode_s

@@ -40,8 +40,8 @@ Body = dict[str, Any]
 def to_tokenize(path: str, body: Body) -> tuple[Body, list[Piece]]:
     """Splits a prompt at its first image or other media item.
 
-    Returns a /tokenize request for the first part, and the second part as a list of pieces. For a
-    batch of prompts, only the first prompt is used.
+    Returns a /tokenize request for the text before that item, and a list of the remaining text and
+    media. For a batch of prompts, only the first prompt is used.
     """
     if path in DIALECTS:
         body = DIALECTS[path](body)
@@ -115,9 +115,9 @@ def may_fit(body: Body, tokens: int, tokens_max: int | None) -> bool:
 def for_prefill(path: str, body: Body, node: str) -> bytes:
     """Builds the request for the prefill engine, with the output limited to one token.
 
-    `node` is the store node that should receive the KV. The `kvstore_node` parameter is sent even
-    if it is empty, because it activates kvstore's connector in an engine that has several
-    connectors.
+    `node` is the store node that should receive the KV, or "" for no preference. The request always
+    includes the `kvstore_node` parameter. It tells an engine with several KV connectors to transfer
+    the KV through kvstore.
     """
     dropped = ("stream_options", "min_tokens", "max_completion_tokens", "n", "best_of")
     asked = {name: value for name, value in body.items() if name not in dropped}
@@ -138,20 +138,20 @@ def object_of(answer: bytes) -> Body:
 def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
     """Returns why the decode engine cannot load the prefill engine's KV, or "" if nothing is wrong.
 
-    `params` is the prefill response's `kv_transfer_params`. The `readable` list has the decode
-    engine's namespaces, if they are known. A first entry of b"" means that the engine shares no
-    blocks.
+    `params` is the `kv_transfer_params` of the prefill response. `readable` lists the namespaces
+    that the decode engine loads from, and is empty if they are unknown.
     """
     if params is None:
         return "does it have the kvstore connector?"
-    if "remote_block_ids" in params:  # Another connector, such as NIXL, transfers the KV.
+    # The field "remote_block_ids" shows that another connector, such as NIXL, transfers the KV.
+    if "remote_block_ids" in params:
         return ""
     if trouble := params.get("kvstore_trouble"):
         return str(trouble)[:200]
     names = [namespace.hex() for namespace in readable]
     if not names or params.get("kvstore_namespace", names[0]) in names:
         return ""
-    if not names[0]:
+    if not names[0]:  # An engine that cannot share blocks reports an empty namespace id.
         return "the decode engine has a private node, or weights that may have changed"
     return (
         "its namespace is not the decode engine's; compare their first log lines. If their "
@@ -180,10 +180,10 @@ def past_greeting(beginning: bytes) -> bytes:
 
 
 def only_greets(beginning: bytes) -> bool:
-    """Returns whether a /v1/responses stream should stay buffered because it has no tokens yet.
+    """Returns whether a /v1/responses stream has sent only status events so far, and no token.
 
-    A `background: true` response is never buffered, because its client needs the response id at
-    once.
+    The conductor holds these events back, so that it can still fail over to another engine. Returns
+    False for a `background: true` response, whose client needs the response id at once.
     """
     if not beginning.startswith(b"event: response.") or _BACKGROUND.search(beginning):
         return False

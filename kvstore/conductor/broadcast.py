@@ -37,7 +37,7 @@ async def broadcast(fleet: Fleet, relay: Relay, request: web.Request) -> web.Str
             return Page(error.answer.status, said if isinstance(said, bytes) else b"")
         if request.path in CACHE_RESETS and _succeeded(page):
             fleet.forget_cache(engine)
-        # The call may have put the engine to sleep or loaded an adapter, so refresh its state.
+        # Refresh the engine's state, as the request may have put it to sleep or loaded a LoRA.
         await fleet.scrape(engine, credentials_of(request))
         return page
 

@@ -34,9 +34,10 @@ from kvstore.conductor.prefixes import Prefixes
 from kvstore.conductor.router import ROUTERS, Candidate, Prompt, Route, expect, route
 from kvstore.errors import InvalidArgument
 
-CHUNK_TOKENS: Final = 8_192  # A pipelined prefill splits its prompt into chunks of this size.
-DECODE_S: Final = 100.0  # The load forecast assumes this decode duration by default.
-# A route uses this value as its `source` when the cached prefix comes from the store.
+# With pipeline parallelism, a prompt is assumed to be prefilled in chunks of `CHUNK_TOKENS` tokens.
+CHUNK_TOKENS: Final = 8_192
+DECODE_S: Final = 100.0  # By default, a request is assumed to decode for `DECODE_S` seconds.
+# A cached prefix is copied from another instance or from the store. `STORE` is the store's id.
 STORE: Final = -1
 
 
@@ -44,7 +45,7 @@ STORE: Final = -1
 class ConductorOptions:
     """Configures the scheduler. The constructor raises InvalidArgument for invalid values."""
 
-    # A pipeline-parallel group counts as one prefill instance.
+    # With pipeline parallelism, all stages of a pipeline together count as one prefill instance.
     prefill_instances: int
     decode_instances: int
     router: str = "kvcache_centric"
@@ -52,11 +53,11 @@ class ConductorOptions:
     objectives: Objectives = field(default_factory=Objectives)
     cost: CostModel = A800_LLAMA_70B_SERVED
     block_tokens: int = 512
-    group_size: int = 1  # A prefill is pipelined over this many instances.
+    group_size: int = 1  # `group_size` is the number of pipeline-parallel stages of a prefill.
     seed: int = 0  # The seed affects only the "random" routing policy.
-    # A prefill of fewer tokens than this is cheap, so it runs on the decode instance.
+    # A prompt with fewer than `local_tokens` uncached tokens is prefilled on its decode instance.
     local_tokens: int = 0
-    # Evictions are not always reported, so the prefix index needs a size limit. 0 means no limit.
+    # Engines may evict silently, so the scheduler caps its index of cached blocks (0 means no cap).
     remembered_blocks: int = 0
 
     def __post_init__(self) -> None:
@@ -67,9 +68,10 @@ class ConductorOptions:
                 raise InvalidArgument(f"{name}={getattr(self, name)!r}; use {', '.join(known)}")
 
     def prefill_times(self, alone_s: float, tokens: int, cached_blocks: int) -> tuple[float, float]:
-        """Returns the latency of a pipeline-parallel prefill, and the first stage's busy time.
+        """Returns two times for a pipeline-parallel prefill: its total latency, and how long it
+        occupies the first pipeline stage.
 
-        `alone_s` is the time that the same prefill would take on a single instance.
+        `alone_s` is the time that the prefill would take without pipeline parallelism.
         """
         computed = max(0, tokens - cached_blocks * self.block_tokens)
         return pipelined(alone_s, max(1, -(-computed // CHUNK_TOKENS)), self.group_size)
@@ -83,17 +85,17 @@ class Outlook:
     """
 
     prefill: Sequence[int]
-    # If this list of decode instances is empty, the prefill instance also decodes.
+    # `decode` lists the decode instances. If there are none, the prefill instance also decodes.
     decode: Sequence[int]
     # `queues_s` maps each instance to the queueing delay of a new prompt.
     queues_s: Mapping[int, float]
     cost: CostModel
     # `others` counts, for each instance, the running requests that bypassed the conductor.
     others: Mapping[int, int] = field(default_factory=dict)
-    # `held` gives the number of prefix blocks that each instance's local store node has.
+    # `held[i]` is the number of the prompt's leading blocks that are stored on instance i's host.
     held: Mapping[int, int] = field(default_factory=dict)
     stored: int = 0  # `stored` is the longest prefix, in blocks, that any store node holds.
-    # This is the predicted time from the end of the prefill to the decode instance's first token.
+    # `handover_s` is the predicted time from the end of prefill to the decode engine's first token.
     handover_s: float = 0.0
     decode_s: float = DECODE_S
     enforce_ttft: bool = True  # If False, the request is never rejected for its predicted TTFT.
@@ -107,15 +109,16 @@ class Decision:
     """Records where the scheduler has routed a request, and whether it has admitted it."""
 
     route: Route
-    decode: int  # This instance receives the request's KV and decodes it.
+    decode: int  # `decode` identifies the instance that will decode the request.
     # `refused` is the reason for a rejection, or None if the request is admitted.
     refused: str | None
-    prefilled_s: float  # The prefill is predicted to end at this time.
+    prefilled_s: float  # `prefilled_s` is the time at which the prefill is predicted to end.
     split: bool  # A split request runs its prefill and decode on different instances.
     ttft_s: float
     outlook: Outlook
-    routes: Sequence[Route]  # Every candidate's route is listed if `Outlook.compared` is set.
-    # `known_blocks` is the prefix length that the chosen instance had cached before this request.
+    # `routes` has the predicted TTFT of every candidate instance, if the caller asked for that.
+    routes: Sequence[Route]
+    # `known_blocks` counts the prefix blocks that earlier requests left on the chosen instance.
     known_blocks: int
 
 
@@ -132,7 +135,7 @@ class Conductor:
         self._rng = random.Random(options.seed)
         self._busy_until_s = [0.0] * options.prefill_instances
         self._sending_until_s = [0.0] * options.prefill_instances
-        # `_coming` counts the requests assigned to each decode instance, even if still in prefill.
+        # `_coming[i]` counts the requests that instance i is decoding or will decode after prefill.
         self._coming = [0] * options.decode_instances
         self._decoding = [0] * options.decode_instances
         # `_contexts` sums the prompt tokens of the requests that each instance is decoding.
@@ -140,7 +143,7 @@ class Conductor:
         self._forecasts = [DecodeForecast(DECODE_S) for _ in range(options.decode_instances)]
 
     def make_room(self, instance: int) -> None:
-        """Grows the per-instance state to include a new engine with the number `instance`."""
+        """Extends the per-instance lists for a new engine, so that `instance` is a valid index."""
         while len(self._coming) <= instance:
             self.prefixes.grow()
             for times_s in (self._busy_until_s, self._sending_until_s):
@@ -219,7 +222,11 @@ class Conductor:
         self.prefixes.remove(instance, keys)
 
     def loads(self, now: float) -> tuple[float, float]:
-        """Returns the prefill and decode loads, each as predicted latency divided by objective."""
+        """Returns the prefill load and the decode load, where 1.0 means that the SLO is just met.
+
+        The prefill load is the longest queueing delay divided by the TTFT limit. The decode load is
+        the predicted time between tokens divided by its limit.
+        """
         view, objectives = self._as_planned(now), self.options.objectives
         return (
             max(view.queues_s.values()) / objectives.ttft_s,
@@ -240,8 +247,9 @@ class Conductor:
         )
 
     def _near(self, tokens: int, remembered: Sequence[int], view: Outlook) -> list[int]:
-        """Returns the decode instances that can cheaply prefill this prompt themselves, because
-        they would compute fewer than `local_tokens` tokens.
+        """Returns the decode instances that need no separate prefill instance for this prompt.
+
+        An instance qualifies if it would have to compute fewer than `local_tokens` prompt tokens.
         """
         if not self.options.local_tokens:
             return []
@@ -252,9 +260,11 @@ class Conductor:
     def _route(
         self, now: float, prompt: Prompt, own: Mapping[int, int], view: Outlook
     ) -> tuple[Route, list[Route]]:
-        """Returns the chosen route and, if `view.compared` is set, every candidate's route.
+        """Chooses the instance that will prefill the prompt.
 
-        `own` maps each candidate instance to the number of prefix blocks that it caches.
+        `own[i]` is the number of prefix blocks that instance i has cached. Returns the choice, and
+        a list with the prediction for each candidate. The list is filled only if `view.compared` is
+        set.
         """
         router, places = self.options.router, list(own)
         candidates = [
@@ -263,7 +273,7 @@ class Conductor:
         ]
         if router == "kvcache_centric" and view.stored > max(own.values()):
             places.append(STORE)
-            # The store can supply KV but cannot prefill, so it gets an infinite queue time.
+            # List the store as a source of KV. Its infinite queue keeps it from getting prefills.
             candidates.append(Candidate(math.inf, view.stored))
 
         def named(found: Route) -> Route:
@@ -284,8 +294,10 @@ class Conductor:
             self._sending_until_s[chosen.source] = begin_s + sent_s
 
     def _pool_tbt(self, requests: int, pool: Sequence[int], view: Outlook) -> float:
-        """Predicts a new request's time between tokens, assuming that the load is spread evenly
-        over the decode instances. `requests` is the number of other requests.
+        """Predicts a new request's time between tokens.
+
+        `requests` is the number of requests that will be decoding alongside the new one. They are
+        assumed to be spread evenly over the decode instances in `pool`.
         """
         requests += sum(view.others.get(i, 0) for i in pool)
         beside = -(-(requests + 1) // len(pool))

@@ -25,7 +25,8 @@ class FailedAttempts:
     """Records the engines that have failed to answer one request."""
 
     def __init__(self) -> None:
-        self.errors: dict[Engine, EngineFailed] = {}  # The errors are in the order of the attempts.
+        # `errors` maps each failed engine to its error, in the order that the engines were tried.
+        self.errors: dict[Engine, EngineFailed] = {}
 
     @property
     def reached(self) -> list[Engine]:
@@ -40,8 +41,8 @@ class FailedAttempts:
     def add(self, engine: Engine, error: EngineFailed) -> None:
         """Records a failure, so that the request is not retried on this engine.
 
-        Sleep mode does not count as a failure: if all engines are asleep, the request must be able
-        to wait at one of them.
+        An engine that has only entered sleep mode stays eligible. The other engines may go to sleep
+        too, and then the request has to wait at a sleeping engine until it wakes up.
         """
         if error.kind is not Failure.RECALLED:
             self.errors[engine] = error
@@ -51,9 +52,10 @@ class FailedAttempts:
 class ParsedPrompt:
     """Holds the facts about a request's prompt that the scheduler needs."""
 
-    # The base model selects the cost model, which its LoRA adapters share. It is "" if unknown.
+    # `base_model` is the name of the requested model without its LoRA adapter, or "" if unknown.
+    # The conductor uses one cost model for a base model and all its LoRA adapters.
     base_model: str
-    # `tokens` has the prompt's token ids, then placeholders for any part that was not tokenised.
+    # `tokens` has the prompt's token ids. Untokenised parts, such as images, get made-up ids.
     tokens: npt.NDArray[np.uint32]
     # `media_tokens` is the estimated number of prompt tokens for images, audio and other media.
     media_tokens: int
@@ -75,13 +77,14 @@ class RequestContext:
     failures: FailedAttempts
     # `engines` lists the engines that are able to serve this request.
     engines: Sequence[Engine]
-    # This callback returns an up-to-date `engines` list before a failover.
+    # Before a retry, `find_engines` looks up which engines can serve the request now.
     find_engines: Callable[[], Awaitable[Sequence[Engine]]]
-    # This model name is used to find another engine if the chosen one sleeps. None means no retry.
+    # `recall_for` is the model name for finding another engine if the request's engine sleeps.
+    # If `recall_for` is None, a request stays at its engine even when that engine goes to sleep.
     recall_for: str | None
     on_first_bytes: Callable[[Engine, bytes], None]
     attempts: int = 0
-    # In disaggregated serving, this is the engine that has run the request's prefill.
+    # In disaggregated serving, `prefill_engine` is the engine that answered the prefill request.
     prefill_engine: Engine | None = None
     # `prefill_refusal` is the prefill engine's HTTP error status, or 0 for no error.
     prefill_refusal: int = 0

@@ -13,7 +13,7 @@ from kvstore.config import show
 from kvstore.errors import InvalidArgument
 from kvstore.text import read_text
 
-# These bandwidth fields may be infinite, which makes the transfer take no time.
+# A cost model may set these bandwidths to infinity, so that copying KV takes no time.
 SPEEDS: Final = ("link_bytes_per_s", "load_bytes_per_s")
 
 
@@ -25,18 +25,22 @@ class CostModel:
     """
 
     name: str
-    source: str  # The source names the measurements that the coefficients were fitted to.
-    accelerators: int  # One instance has this many GPUs.
-    prefill_s: float  # Every prefill has this fixed overhead.
-    prefill_token_s: float  # Each uncached token adds this much prefill time.
-    # This is the quadratic attention cost, which is multiplied by (tokens**2 - cached_tokens**2).
+    source: str  # `source` says which measurements the coefficients were fitted to.
+    accelerators: int  # `accelerators` is the number of GPUs per instance.
+    prefill_s: float  # `prefill_s` is the fixed overhead of a prefill.
+    prefill_token_s: float  # `prefill_token_s` is the prefill time per uncached token.
+    # Attention adds `prefill_pair_s * (tokens**2 - cached_tokens**2)` seconds to a prefill.
     prefill_pair_s: float
-    token_bytes: int  # The KV of one token has this size.
-    link_bytes_per_s: float  # An instance's network has this bandwidth in each direction.
-    load_bytes_per_s: float  # An instance loads KV from DRAM into its GPUs at this rate.
-    step_s: float  # Every decode step has this fixed overhead.
-    step_request_s: float  # Each request in the batch adds this much to a decode step.
-    step_token_s: float  # Each context token in the batch adds this much to a decode step.
+    token_bytes: int  # `token_bytes` is the size of one token's KV.
+    # `link_bytes_per_s` is an instance's network bandwidth in each direction.
+    link_bytes_per_s: float
+    # `load_bytes_per_s` is the speed at which an instance loads KV from DRAM into its GPUs.
+    load_bytes_per_s: float
+    step_s: float  # `step_s` is the fixed overhead of a decode step.
+    # Each request in the batch adds `step_request_s` seconds to a decode step.
+    step_request_s: float
+    # Each context token in the batch adds `step_token_s` seconds to a decode step.
+    step_token_s: float
 
     def __post_init__(self) -> None:
         for each in fields(self):
@@ -65,16 +69,17 @@ class CostModel:
         return self.accelerators * max(0.0, alone_s)
 
     def transfer(self, tokens: int) -> float:
-        """Returns the seconds to copy the KV of `tokens` between instances over an idle link."""
+        """Returns how long it takes to send KV to another instance over an idle network link."""
         return tokens * self.token_bytes / self.link_bytes_per_s
 
     def step(self, requests: float, context_tokens: float) -> float:
-        """Returns the seconds of one decode step. `context_tokens` is the total of the batch."""
+        """Returns how long a decode step takes. `context_tokens` is summed over the batch."""
         return self.step_s + self.step_request_s * requests + self.step_token_s * context_tokens
 
 
 def pipelined(alone_s: float, chunks: int, stages: int) -> tuple[float, float]:
-    """Returns the latency of a chunked, pipeline-parallel prefill, and its first stage's busy time.
+    """Returns two times for a chunked, pipeline-parallel prefill: its total latency, and how long
+    it occupies the first pipeline stage.
 
     `alone_s` is the time that the same prefill would take on a single instance.
     """
@@ -98,7 +103,7 @@ A800_LLAMA_70B: Final = CostModel(
     step_request_s=0.15e-3,
     step_token_s=36e-9,
 )
-# This variant is fitted to end-to-end serving, where large batches slow decoding down much more.
+# This preset takes its decode times from end-to-end serving, where large batches are much slower.
 A800_LLAMA_70B_SERVED: Final = replace(
     A800_LLAMA_70B,
     name="a800-llama-70b-served",
