@@ -94,7 +94,8 @@ class Outlook:
     others: Mapping[int, int] = field(default_factory=dict)
     # `held[i]` is the number of the prompt's leading blocks that are stored on instance i's host.
     held: Mapping[int, int] = field(default_factory=dict)
-    stored: int = 0  # `stored` is the longest prefix, in blocks, that any store node holds.
+    # `stored` is the number of prefix blocks that every instance could load from the store.
+    stored: int = 0
     # `handover_s` is the predicted time from the end of prefill to the decode engine's first token.
     handover_s: float = 0.0
     decode_s: float = DECODE_S
