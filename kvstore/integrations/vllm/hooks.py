@@ -124,7 +124,10 @@ def guard_pages(worker: Worker, vllm_config: Any) -> None:
 
 
 def watch_adapters() -> None:
-    """Hashes each LoRA adapter that vLLM loads, and gives the workers vLLM's LoRA manager."""
+    """Patches vLLM so that each LoRA adapter is hashed when it is loaded.
+
+    A second patch gives the connector access to vLLM's LoRA manager.
+    """
     _wrap(internals.LOAD_ADAPTER, DIGESTS.load)
     _wrap(internals.EXECUTE_MODEL, _with_lora_manager)
 
@@ -164,7 +167,7 @@ def _weights_of(core: Any) -> list[WeightVersion]:
 
 
 def _before_shared_request(*_: Any, **__: Any) -> None:
-    """Records that a MultiConnector is in use. A connector cannot see that in its own config."""
+    """Records that kvstore runs inside a MultiConnector, which its own config does not show."""
     for scheduler in _schedulers:
         scheduler.alone = False
 

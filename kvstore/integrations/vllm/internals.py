@@ -85,10 +85,10 @@ def check_scheduler() -> None:
 
 
 def checkpoints(step: Any) -> dict[int, tuple[str, int]]:
-    """Returns the pages into which this step writes recurrent-state checkpoints during prefill.
+    """Returns the pages into which vLLM copies a Mamba state partway through this prefill step.
 
-    The result maps each page to (request id, token offset of the checkpoint within this step).
-    These pages are not in any block table.
+    These pages are not in any block table. Each page maps to (request id, n), and holds that
+    request's state after the first n of its tokens in this step.
     """
     by_table = (step.mamba_prefill_checkpoints or {}) if _since(36) else {}
     return {
@@ -163,12 +163,12 @@ def plans_of(step: Any) -> Sequence[object]:
 
 # ---- the engine's configuration ------------------------------------------------------------------
 
-# Non-causal models are listed by name, because vLLM 0.35 and later have no layer flag for them.
+# vLLM 0.35 and later do not tell the scheduler which models are non-causal, so list them by name.
 _NON_CAUSAL: Final = ("HrmTextForCausalLM", "NemotronForDecision")
 
 
 def settings_of(config: Any) -> tuple[dict[str, object], dict[str, object]]:
-    """Returns the field values of a vLLM config dataclass, and the defaults that exist."""
+    """Returns two dicts for a vLLM config dataclass: its fields' values, and their defaults."""
     values, defaults = {}, {}
     for each in dataclasses.fields(config):
         values[each.name] = getattr(config, each.name, None)  # vLLM leaves some fields unset.
@@ -197,13 +197,13 @@ def runner_v2(vllm_config: Any) -> bool:
 def promised_depth(vllm_config: Any) -> int:
     """Returns the maximum number of steps that vLLM can have queued on the GPU.
 
-    The special value 0 means that any queued step might overwrite a load's pages, so every load
-    must wait for the whole queue (see queued_steps.py).
+    Returns 0 if a queued step may still write to a page that vLLM has freed. Every KV load must
+    then wait for all queued steps (see queued_steps.py).
     """
     if not _since(36):
         return 0
-    # Return 0 with pipeline parallelism, as vLLM may write a finished request's recurrent state.
-    # Return 0 with ReplaySSM, as vLLM writes recurrent states after the step has ended.
+    # With pipeline parallelism, vLLM may still write a Mamba state after its request has finished.
+    # With the ReplaySSM option, vLLM writes Mamba states after the step has returned its output.
     stages = vllm_config.parallel_config.pipeline_parallel_size
     if stages > 1 or vllm_config.cache_config.use_replayssm:
         return 0
@@ -264,7 +264,10 @@ def other_implementation(model_config: Any) -> str:
 
 
 def draft_keeps_kv(vllm_config: Any) -> bool:
-    """Returns whether a draft model keeps its own KV. An unknown speculative method gives True."""
+    """Returns whether speculative decoding uses a draft model that has its own KV cache.
+
+    If kvstore does not know the speculative method, it assumes that there is such a cache.
+    """
     speculation = vllm_config.speculative_config
     if speculation is None:
         return False
@@ -274,10 +277,11 @@ def draft_keeps_kv(vllm_config: Any) -> bool:
 
 
 def draft_looks_ahead(vllm_config: Any) -> bool:
-    """Returns whether the last block of a hit must be dropped.
+    """Returns whether vLLM shortens every cache hit by one block.
 
-    vLLM before 0.35 drops it for EAGLE, whose KV depends on the next token. The connector must do
-    the same, because vLLM keeps recurrent states and sliding windows for the shortened hit.
+    vLLM before 0.35 does so for EAGLE, whose KV depends on the next token. vLLM then keeps Mamba
+    states and sliding windows for that earlier position, so the connector must shorten its hits
+    too.
     """
     speculation = vllm_config.speculative_config
     return speculation is not None and not _since(35) and bool(speculation.use_eagle_block_drop())
@@ -293,7 +297,7 @@ def is_causal(vllm_config: Any, kv_cache_config: Any) -> bool:
         specs = (layer.spec for layer in layers_of(kv_cache_config))
         return not any(spec.non_causal for spec in specs if isinstance(spec, full))
     prefix_lm = _name("vllm.model_executor.layers.attention", "PrefillPrefixLMAttention")
-    # The forward context contains layers only in a worker process.
+    # Only a worker has the model's layers. In a separate scheduler process, `built` is empty.
     built = vllm_config.compilation_config.static_forward_context.values()
     return model.architecture not in _NON_CAUSAL and not any(
         isinstance(layer, prefix_lm) for layer in built
@@ -314,9 +318,9 @@ def attention_facts(vllm_config: Any) -> object:
 
 # ---- kinds of KV ---------------------------------------------------------------------------------
 
-# This table maps vLLM's exact class names to the KV kinds whose page layout is understood.
-# Up to vLLM 0.34, the spec class alone determines the KV kind.
-# From vLLM 0.35 on, the KV kind depends on both the spec class and the cache manager class.
+# `_KINDS` lists the vLLM layer types with a known page layout, and gives kvstore's name for each.
+# Up to vLLM 0.34, a layer type is identified by the exact class name of its KV cache spec.
+# From vLLM 0.35 on, a layer type is identified by its spec class and its cache manager class.
 _KINDS: Final = {
     "FullAttentionSpec": "full",
     "MLAAttentionSpec": "latent",
@@ -336,7 +340,8 @@ class Layer:
     """Describes a layer's KV format. Layers with equal formats can share a KV group."""
 
     name: str  # `name` is built from vLLM's class names, such as "FullAttentionSpec".
-    kind: str | None  # `kind` is the store's KV kind, or None if the layer is unsupported.
+    # `kind` is the layer type, such as "full" or "window". It is None for an unsupported layer.
+    kind: str | None
     spec: Any  # `spec` is vLLM's KV cache spec, which describes the page layout.
     window_tokens: int = 0
     has_snapshots: bool = False  # If true, vLLM keeps snapshots of the layer's recurrent state.
@@ -350,9 +355,10 @@ def serves_any_kind() -> bool:
 
 
 def _inherited_kind(manager: Any) -> str | None:
-    """Infers the KV kind, such as "window", from how a vLLM cache manager class frees pages.
+    """Classifies an unknown layer type by its vLLM cache manager.
 
-    An unrecognised manager is treated as full attention, where a hit needs every block.
+    For example, the result is "window" if the manager frees pages as `SlidingWindowManager` does.
+    The default is "full" (full attention), where a hit needs every block.
     """
     if issubclass(manager, _name(_MANAGERS, "CrossAttentionManager")):
         return None  # Cross-attention pages hold encoder KV, which a token prefix cannot identify.
@@ -390,9 +396,9 @@ def is_skipped(group: Any) -> bool:
 
 
 def is_draft_window(group: Any) -> bool:
-    """Returns whether the KV cache group is the sliding window of a DFlash draft model.
+    """Returns whether the KV cache group holds the sliding-window layers of a DFlash draft model.
 
-    A DFlash model attends only to the last tokens of a request.
+    Those layers attend only to the last tokens of a request.
     """
     return serves_any_kind() and issubclass(
         group.manager_cls, _name(_MANAGERS, "DFlashSlidingWindowManager")
@@ -400,7 +406,10 @@ def is_draft_window(group: Any) -> bool:
 
 
 def named_layers(group: Any) -> dict[str, Layer]:
-    """Returns this process's layers of a vLLM KV cache group, or {} if the group is not stored."""
+    """Maps the name of each layer in a vLLM KV cache group to the layer's KV format.
+
+    Only the layers of this process are included. Returns {} if kvstore does not store the group.
+    """
     if is_skipped(group):
         return {}
     if _since(35):
@@ -413,7 +422,7 @@ def named_layers(group: Any) -> dict[str, Layer]:
 
 
 def layers_of(kv_cache_config: Any) -> list[Layer]:
-    """Returns the KV formats of the configuration's layers, possibly with duplicates."""
+    """Returns the KV formats that the model's layers use. A format may appear several times."""
     groups = kv_cache_config.kv_cache_groups
     if _since(35):
         return [layer for group in groups for layer in named_layers(group).values()]
@@ -427,7 +436,7 @@ def cache_bytes(vllm_config: Any, kv_cache_config: Any) -> int:
     if _since(36):
         page_bytes = sum(stage.bytes_per_block for stage in kv_cache_config.pipeline_stages)
         return int(page_bytes * kv_cache_config.num_blocks * parallel.tensor_parallel_size)
-    # Before vLLM 0.36, only the first pipeline stage's size is known, so assume equal stages.
+    # vLLM before 0.36 reports the cache size of only the first pipeline stage. Use it for each one.
     of_first = max((tensor.size for tensor in kv_cache_config.kv_cache_tensors), default=0)
     return int(of_first * parallel.pipeline_parallel_size * parallel.tensor_parallel_size)
 
@@ -455,23 +464,26 @@ def context_facts(vllm_config: Any) -> list[object]:
 
 
 def returns_routed_experts(vllm_config: Any) -> bool:
-    """Returns whether the engine outputs its routed experts.
+    """Returns whether vLLM is set to report which MoE experts each token was routed to.
 
-    In that mode, vLLM drops a hit that does not end at a block boundary (see `cap_external_hit`).
+    In that mode, a hit must end at a block boundary, or vLLM discards it (in `cap_external_hit`).
     """
     return bool(getattr(getattr(vllm_config, "aux_output_config", None), "enabled", False))
 
 
 def is_same_on_all_ranks(spec: Any) -> bool:
-    """Returns whether vLLM guarantees identical KV on all ranks, context parallelism aside."""
+    """Returns whether vLLM guarantees that all TP ranks hold the same KV for this layer.
+
+    Context parallelism can still split the KV among the ranks, so the caller must check for it.
+    """
     return getattr(spec, "max_tp_shards", None) == 1
 
 
 def head_replicas() -> dict[tuple[str, int], int]:
-    """Maps (attention module name, head size) to the number of ranks that share each KV head.
+    """Returns, for each attention module, how many TP ranks hold a copy of the same KV head.
 
-    Only the QKV projection knows this number. A connector has no reference to the model, so the
-    modules are found through the garbage collector.
+    The keys are (module name, head size). Only the model's QKV projections know the count. A
+    connector has no reference to the model, so this function finds them with `gc.get_objects`.
     """
     module = _name("torch.nn", "Module")
     # Unfreeze vLLM's objects, because `gc.get_objects` does not list frozen ones.
@@ -488,7 +500,7 @@ def head_replicas() -> dict[tuple[str, int], int]:
 
 
 def group_facts(group: Any) -> object:
-    """Returns a value whose string form describes the group's page layout and caching rules."""
+    """Returns a KV cache group's page layout and caching rules, for hashing as a string."""
     return (group.manager_config, group.kv_cache_specs) if _since(35) else group.kv_cache_spec
 
 
@@ -499,7 +511,10 @@ def is_unscaled(spec: Any) -> bool:
 
 
 def pages_of(layer: Any, num_pages: int) -> Any:
-    """Returns a layer's memory indexed by page, even if the kernel uses smaller blocks."""
+    """Returns a view of a layer's KV tensor that has one entry per vLLM page.
+
+    The tensor itself may have several entries per page, because some kernels use smaller blocks.
+    """
     return _name(_SPECS, "group_kernel_blocks")(layer, num_pages)
 
 
@@ -530,20 +545,23 @@ def block_extra_keys(request: Any, start: int, end: int, media: int) -> tuple[An
 
 
 def hit_tokens(kv_cache_config: Any) -> int | None:
-    """Returns the granularity of vLLM's hits in tokens, or None if hits must be whole blocks."""
+    """Returns n if a cache hit may end at any multiple of n tokens, even inside a block.
+
+    Returns None if a hit must consist of whole blocks.
+    """
     groups = kv_cache_config.kv_cache_groups
     if not _since(36) or any(group.prefix_replay_tokens for group in groups):
-        # Hits must be whole blocks before vLLM 0.36, or if the model recomputes a hit's end.
+        # Some models recompute the last tokens of every cache hit. Their hits must be whole blocks.
         return None
     tokens: int | None = kv_cache_config.cache_hit_alignment_tokens
     return tokens
 
 
 def retention(kv_cache_config: Any, request: Any, lookahead: int) -> tuple[int | None, list[int]]:
-    """Returns (interval, positions), which say where vLLM caches a prompt's sliding windows.
+    """Returns the prompt positions at which vLLM caches the KV of sliding-window layers.
 
-    vLLM caches a window every `interval` tokens, and at each listed position. An interval of None
-    means everywhere, and 0 means only at the listed positions.
+    The result is (interval, positions). vLLM caches that KV every `interval` tokens, and also at
+    each of `positions`. An interval of None means everywhere, and 0 means only at `positions`.
     """
     ends = _name("vllm.v1.core.kv_cache_coordinator", "replay_boundaries")
     boundaries = [*ends(request.num_prompt_tokens, lookahead), request.shared_prefix_boundary]
@@ -557,7 +575,7 @@ def mark_fork(request: Any, tokens: int) -> None:
 
 
 def free_unread_pages(connector: Any, table: int, request: Any) -> None:
-    """Frees the draft model's pages that lie before the sliding window that the request reads."""
+    """Frees the pages that precede the draft model's sliding window, since nothing reads them."""
     manager = connector._kv_cache_manager.coordinator.single_type_managers[table]
     manager.remove_skipped_blocks(request.request_id, request.num_tokens)
 
@@ -573,9 +591,10 @@ def keeps_answers() -> bool:
 
 
 def cached_tokens(block_pool: Any, page: int) -> int | None:
-    """Returns the token position at which a page's KV ends, or None if vLLM has not cached it.
+    """Returns the length in tokens of the cached prefix that ends in this page.
 
-    REQUIRES: `keeps_answers()` is true.
+    Returns None if the page is not in vLLM's prefix cache. This function needs vLLM 0.36 or later,
+    which `keeps_answers()` checks.
     """
     tokens: int | None = block_pool.blocks[page].block_hash_num_tokens
     return tokens
@@ -629,7 +648,10 @@ class EventGroup:
 
 
 def event_groups(vllm_config: Any, kv_cache_config: Any) -> list[EventGroup]:
-    """Returns each group's event properties, and checks that vLLM has the event functions."""
+    """Returns each KV cache group's block size, attention type and window, for use in KV events.
+
+    Raises ImportError if vLLM lacks a function that is needed to build the events.
+    """
     for name in ("maybe_convert_block_hash", "to_event_extra_keys"):
         _name(_HASHES, name)
     return [_event_group(vllm_config, group) for group in kv_cache_config.kv_cache_groups]
@@ -709,16 +731,16 @@ def tiering() -> SimpleNamespace:
 
 
 def take_tier_arguments(given: dict[str, Any]) -> dict[str, Any]:
-    """Removes the keyword arguments for the tier's base class from `given`, and returns them."""
+    """Pops and returns the keyword arguments that are meant for vLLM's `SecondaryTierManager`."""
     names = ["offloading_spec", "parent_ctx" if _since(36) else "primary_kv_view", "tier_type"]
     names += ["backpressure_detector", *["access_mode"] * _since(35)]
     return {name: given.pop(name) for name in names if name in given}
 
 
 def claim_rows(job: Any) -> bool:
-    """Allocates memory in vLLM's CPU tier for a load job.
+    """Reserves the memory in vLLM's CPU tier into which a load job will write.
 
-    Returns False if the tier is full or the job was cancelled.
+    Returns False if the CPU tier is full or the job was cancelled.
     """
     return not _since(36) or bool(job.materialize())
 
@@ -735,8 +757,8 @@ class Offloading:
     vllm_config: Any
     kv_cache_config: Any
     config: Any  # `config` is vLLM's `OffloadingConfig`.
-    groups: dict[int, Any]  # `groups` maps the group number in an offload key to its KV group.
-    rows: memoryview  # `rows` is the CPU tier's memory, with one row per chunk.
+    groups: dict[int, Any]  # `groups` maps each KV cache group's index to its offloading config.
+    rows: memoryview  # `rows` is the memory of vLLM's CPU tier. Each row holds one cache entry.
     cpu_tier: Any
 
     def cpu_tier_is_empty(self) -> bool:

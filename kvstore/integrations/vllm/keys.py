@@ -36,9 +36,9 @@ _MEDIA_SETTINGS: Final = (
 def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     """Returns a fingerprint of the weights and of the settings that affect the KV.
 
-    If given, the `named` argument identifies the weights in place of their files. `draft_name`
-    likewise replaces the draft model's paths. Only the scheduler may call this, because workers
-    modify their configuration.
+    The user can supply a name for the weights (`named`), which is hashed instead of their files.
+    Likewise, `draft_name` is hashed instead of the draft model's paths. Call this only in the
+    scheduler, because workers modify their configuration.
     """
     model, load = vllm_config.model_config, vllm_config.load_config
     if load.load_format in _FROM_OTHER_PROCESSES and not named:
@@ -80,7 +80,10 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
 
 
 def cache_dtype(vllm_config: Any) -> str:
-    """Returns the KV cache dtype for block keys. After vLLM 0.36, aliases are normalised."""
+    """Returns the name of the KV cache dtype, as it is hashed into block keys.
+
+    On vLLM releases newer than 0.36, aliases are resolved. For example, "fp8" becomes "fp8_e4m3".
+    """
     given = str(vllm_config.cache_config.cache_dtype)
     if VLLM.is_literal(internals.version()):
         return given
@@ -89,7 +92,10 @@ def cache_dtype(vllm_config: Any) -> str:
 
 
 def with_variables(weights: Identity, of_workers: Iterable[str] = ()) -> Identity:
-    """Extends the fingerprint with the KV-affecting environment variables of all processes."""
+    """Adds the environment variables that affect the KV to the weights' fingerprint.
+
+    It covers this process's variables and those that the workers have reported (`of_workers`).
+    """
     if not (variables := _logged(sorted({*separating_variables(), *of_workers}))):
         return weights
     facts = dict(setting_facts(variables)) | weights.facts
@@ -129,7 +135,7 @@ def _config_text(model: Any, *, nested_paths: bool = True) -> str:
     """
     fields = model.hf_config.to_dict()
     text_fields = fields.get("text_config") or fields
-    # Llama 4 sets this field only in the workers, so the scheduler must derive it for hashing.
+    # Llama 4 computes `attn_temperature_tuning` only in the workers. Compute it here to hash it.
     if "attn_temperature_tuning" in text_fields:
         given = model.try_get_generation_config() | model.override_generation_config
         tuning = given.get("attn_temperature_tuning", model.max_model_len > 32768)
@@ -150,7 +156,7 @@ def _folder(model: Any, load: Any) -> Path:
             return Path(in_modelscope(model.model, **where))
         from huggingface_hub import snapshot_download
 
-        # `ignore_patterns` accepts an incomplete snapshot, since vLLM downloads only some files.
+        # vLLM downloads only some of a model's files, so tell huggingface_hub not to require any.
         return Path(snapshot_download(model.model, ignore_patterns="*", **where))
     except Exception as error:  # Each model hub raises its own exception types.
         raise InvalidArgument(
@@ -170,7 +176,10 @@ def media_are_counted(vllm_config: Any) -> bool:
 
 
 def media_settings(vllm_config: Any) -> str:
-    """Returns the engine-wide media settings as JSON, since vLLM's image hashes omit them."""
+    """Returns the engine's image and video settings as JSON.
+
+    Block keys must include these settings, because vLLM's image hashes do not.
+    """
     media = vllm_config.model_config.multimodal_config
     if media is None:
         return ""
@@ -182,7 +191,10 @@ def media_settings(vllm_config: Any) -> str:
 
 
 def extra_keys(request: Any, blocks: range, size: int) -> list[tuple[Any, ...] | None] | None:
-    """Returns vLLM's extra hash keys (salt, LoRA, media, embeddings) per block of `size` tokens."""
+    """Returns what vLLM hashes for each block besides its tokens, such as the cache salt.
+
+    `size` is the number of tokens per block.
+    """
     if (
         not (request.mm_features or request.lora_request or request.cache_salt)
         and request.prompt_embeds is None
@@ -205,11 +217,13 @@ class RequestKeys:
         self._media_settings = media_settings(vllm_config)
 
     def end(self, request: Any) -> int | None:
-        """Returns the position of the first token that cannot be cached, or None if all can.
+        """Returns the token position at which caching must stop, or None if there is no limit.
 
-        Caching stops at the first media item if vLLM does not hash media content. It also stops
-        there if LoRA applies to the encoder, because vLLM may reuse encoder outputs from an older
-        version of the adapter.
+        Caching stops at the first image or other media item in two cases:
+
+        - vLLM does not hash the content of media.
+        - The LoRA adapter also applies to the encoder. vLLM may then reuse encoder outputs from an
+          older version of the adapter.
         """
         uncovered = self._media_counted or (self._lora_changes_media and request.lora_request)
         if uncovered and request.mm_features:
@@ -219,9 +233,11 @@ class RequestKeys:
     def extra(
         self, request: Any, blocks: range, size: int, adapter: bytes
     ) -> list[bytes | None] | None:
-        """Returns the encoded extra keys for each block of `size` tokens, or None without any.
+        """Returns, for each block, the bytes that are hashed into its key besides the tokens.
 
-        `adapter` is the digest of the request's LoRA adapter, if it has one.
+        They cover the cache salt, LoRA adapter, media and prompt embeddings. Returns None if the
+        request has none of these. `size` is the number of tokens per block, and `adapter` is the
+        LoRA adapter's digest.
         """
         named = extra_keys(request, blocks, size)
         if not named:

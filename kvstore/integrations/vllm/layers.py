@@ -20,8 +20,8 @@ from kvstore.integrations.vllm.plan import Move
 class StepLayers:
     """Tracks the layer-wise transfers of the current step.
 
-    `hooked` becomes False if vLLM ever computes a layer without waiting for its KV. That disables
-    layer-wise loads.
+    vLLM is expected to call `wait_for` before it computes each layer. If vLLM ever skips that call
+    during a load, `hooked` becomes False, and the worker stops loading layer by layer.
     """
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class StepLayers:
 
     def wait_for(self, name: str) -> None:
         """Blocks until the layer's KV has been loaded, or its load has failed."""
-        # A layer that is not in `_places` shares the KV of an earlier layer.
+        # A layer that reuses an earlier layer's KV has nothing to load, and is not in `_places`.
         if not self._loads or name not in self._places:
             return
         self._waited.add(name)
@@ -69,7 +69,10 @@ class StepLayers:
         self._saves[number] = cache.save_layers(move.keys, move.spans, tag=number, node=move.node)
 
     def computed(self, name: str) -> None:
-        """Sends a computed layer for all open saves. `end_save` retries any that fail."""
+        """Sends a layer's newly computed KV to the store, for every save in progress.
+
+        If sending fails, `end_save` tries again.
+        """
         group, layer = self._places.get(name, (-1, 0))
         for saves in self._saves.values():
             for of, save in saves:

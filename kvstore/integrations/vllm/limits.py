@@ -12,7 +12,7 @@ from typing import Final
 
 LOAD: Final = "max_load_tokens"
 OFFLOAD: Final = "max_offload_tokens"
-# This is the similarity threshold for detecting misspellings of the two parameter names above.
+# `SLIP` is how similar (0 to 1) a name must be to count as a typo of, say, "max_load_tokens".
 SLIP: Final = 0.9
 
 
@@ -31,7 +31,7 @@ class Limits:
         return min(end, computed + self.given.get(LOAD, end))
 
     def save_end(self, end: int) -> int:
-        """Caps a save's `end` token at `max_offload_tokens`."""
+        """Returns the token position `end`, capped at the request's `max_offload_tokens`."""
         return min(end, self.given.get(OFFLOAD, end))
 
 

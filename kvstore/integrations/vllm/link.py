@@ -41,14 +41,15 @@ from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")  # vLLM only shows the output of loggers under "vllm".
 # The scheduler waits at most this many steps for the workers to report their KV groups.
-# The step limit is generous, since reports normally take one step per pipeline stage.
+# The workers normally need only one engine step per pipeline stage to report their KV groups.
 _DESCRIBE_STEPS_MAX: Final = 1000
 
 
 class Link:
-    """Owns the scheduler's store, which opens once all workers have described their KV groups.
+    """Owns the scheduler's connection to the store.
 
-    Only the scheduler's thread may use it.
+    The connection opens once all workers have described their KV groups. Only the scheduler's
+    thread may use this class.
     """
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, options: Options) -> None:
@@ -77,11 +78,11 @@ class Link:
         self._answers = True
         self._described: kvstore.Store | None = None
         self.store: kvstore.Store | None = None
-        # Each entry pairs the index of a vLLM page table with a KV group of the store.
+        # `groups` lists the model's KV groups, each with the index of its vLLM block table.
         self.groups: list[tuple[int, kvstore.KVGroup]] = []
         # These store clients look up KV that was saved with other pipeline-parallel layouts.
         self.others: list[kvstore.Store] = []
-        # `splits` is set only if the engine loads KV from other pipeline-parallel layouts.
+        # With the "pipeline_splits" option, `splits` searches the KV of every pipeline layout.
         self.splits: Splits | None = None
 
     def _private_memory(self, kv_cache_config: Any) -> StoreOptions | None:
@@ -159,9 +160,10 @@ class Link:
     def _other_splits(
         self, spec: kvstore.GroupSpec, own: list[HeldGroup]
     ) -> dict[tuple[int, ...], tuple[kvstore.GroupSpec, list[HeldGroup]]]:
-        """Returns the spec and KV groups for each other pipeline layout in "pipeline_splits".
+        """Works out how engines with other pipeline-parallel layouts store this model's KV.
 
-        Each spec is a copy of this engine's spec with different KV groups.
+        The user lists those layouts in the "pipeline_splits" option. For each one, the result holds
+        the `GroupSpec` and the KV groups that such an engine uses.
         """
         others, known = {}, {spec.namespace_id}
         for split in self._options.pipeline_splits:
@@ -206,8 +208,8 @@ class Link:
             of_all += block_bytes / group.block_tokens
             if group.kind != "state":
                 of_attention += block_bytes / group.block_tokens
-        # All KV groups share vLLM's pages, so assume that every page has the largest group's size.
-        # Recurrent states are left out, because their per-rank copies would inflate the estimate.
+        # A vLLM page must fit a block of any KV group, so estimate its size from the largest block.
+        # Every rank saves its own Mamba state, so counting states would overestimate the page size.
         tables = {table for table, group in self.groups if group.kind != "state"} or of_tables
         page_bytes = max(of_tables[table] for table in tables)
         return Capacities(self._store_bytes, self._num_pages * page_bytes, of_attention or of_all)
@@ -215,7 +217,7 @@ class Link:
     def _warn_of_sizes(self, capacities: Capacities) -> None:
         if small := capacities.warning(private=self._node is not None):
             _log.warning("%s", small)
-        # Check the data-parallel index, because vLLM hides the data-parallel size of dense models.
+        # vLLM hides the data-parallel size of dense models. A nonzero index still reveals replicas.
         if self._node is not None and self._config.parallel_config.data_parallel_index:
             _log.warning(
                 "each data-parallel replica has a private node, so none hits what another has "
@@ -266,9 +268,9 @@ class Link:
             )
 
     def identity(self) -> dict[str, str]:
-        """Returns the metric labels by which a conductor finds this engine's blocks.
+        """Returns the metric labels that tell the request router how to find this engine's blocks.
 
-        See docs/conductor.md.
+        docs/conductor.md describes the router.
         """
         assert self.store is not None
         keys = GroupKeys(self.store.spec)
@@ -300,15 +302,15 @@ class Link:
     def tend(self) -> None:
         """Does the housekeeping of each step.
 
-        It collects abandoned matches, forwards the private node's log, and restarts that node if it
-        has exited.
+        It discards the results of lookups that nobody waits for any more. If the engine runs its
+        own node, it also logs that node's warnings, and restarts the node if it has exited.
         """
         if self.store is not None:
             for store in (self.store, *self.others):
                 store.drain()
         elif (steps := self._steps_waited + 1) < _DESCRIBE_STEPS_MAX:
             self._steps_waited = steps
-        else:  # Fail now, or every request would wait forever for the missing workers.
+        else:  # Some workers have never replied. Fail, or every request would wait forever.
             raise KvstoreError(
                 f"of {self.num_workers} workers only (stage, rank) {sorted(self._workers)} have "
                 "described their KV; this executor does not pass their reports on, so use "
@@ -336,8 +338,11 @@ class Link:
 
 
 def _machine() -> str:
-    """Returns the boot id, which identifies this host to the master even across containers."""
+    """Returns the kernel's boot id, by which the master identifies this host.
+
+    All containers on a host see the same boot id.
+    """
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:  # The user must then set the "node" option to identify the local node.
+    except OSError:  # Without a boot id, the user must name the local node in the "node" option.
         return ""

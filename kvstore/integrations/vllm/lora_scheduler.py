@@ -24,8 +24,9 @@ _log = init_logger("vllm.kvstore")
 class Adapter:
     """The LoRA adapter of one request.
 
-    `digest` is None until all workers have answered, and is empty if the request must neither load
-    nor save.
+    `digest` is the hash of the adapter's weights. It is None until every worker has reported its
+    hash. It is b"" if the adapter has changed or could not be hashed, and the request then bypasses
+    the store.
     """
 
     ticket: int
@@ -47,7 +48,7 @@ class SchedulerAdapters:
         self._plan = LoraPlan()
         # vLLM's own prefix cache may hold KV that was computed with these adapters.
         self._in_cache: set[LoraName] = set()
-        # These adapters' weights have changed since vLLM cached KV for them.
+        # `_mixed` names the LoRA adapters whose weights changed after vLLM had cached KV for them.
         self._mixed: set[LoraName] = set()
 
     def begin(self, lora_request: Any) -> Adapter:

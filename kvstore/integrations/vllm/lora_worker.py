@@ -36,7 +36,7 @@ from kvstore.integrations.vllm.plan import LoraName, LoraPlan, LoraReport, Move,
 
 _log = init_logger("vllm.kvstore")
 _FOLDERS_MAX: Final = 4096
-# Two quick writes can get the same timestamp, so trust one only after it is stable for this long.
+# Two quick writes can give a file the same mtime. Trust an mtime only after seeing it this long.
 _SETTLED_NS: Final = 2_000_000_000
 # These fields of vLLM's LoRAConfig determine which parts of the model an adapter changes.
 _SETTINGS: Final = (
@@ -49,19 +49,21 @@ _SETTINGS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Identifies one load of a LoRA adapter. An empty digest means that its content is unknown."""
+    """The hash of a LoRA adapter that was read into memory. `digest` is b"" if it is unknown."""
 
     digest: bytes = b""
-    number: int = 0  # `number` is the sequence number of this adapter load, starting at 1.
+    # Each time this process loads a LoRA adapter, the load gets the next number, starting at 1.
+    # `number` is 0 if kvstore hashed the adapter before vLLM loaded it for the request.
+    number: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class _Folder:
-    """The file metadata and hashes from the latest load of a LoRA adapter's folder."""
+    """Remembers what a LoRA adapter's folder contained when the adapter was last loaded."""
 
     # `files` holds the adapter files' sizes and timestamps, or None if the files are not local.
     files: object
-    since_ns: int  # This is when the files' current sizes and timestamps were first seen.
+    since_ns: int  # `since_ns` is when the files were first seen with these sizes and timestamps.
     settled: bool  # If true, the files had been unchanged for `_SETTLED_NS` before the load.
     checksum: bytes
     digest: bytes
@@ -79,7 +81,7 @@ class Digests:
         files, began_ns = _files_of(request), time.monotonic_ns()
         adapter = plain(manager, request)
         pieces = list(_pieces_of(adapter, manager.lora_config))
-        # vLLM may reload an adapter every step, so skip SHA-256 if a fast checksum is unchanged.
+        # vLLM may reload an adapter in every step. If a fast checksum matches, reuse the SHA-256.
         checksum = _hash(xxhash.xxh3_128(), pieces)
         known = self._folders.pop(request.lora_path, None)
         same = known is not None and known.checksum == checksum
@@ -93,7 +95,7 @@ class Digests:
         return adapter
 
     def of_unchanged_files(self, request: Any) -> bytes | None:
-        """Returns the adapter's last digest if its files are known to be unchanged, or None."""
+        """Returns the LoRA adapter's cached digest, or None if its files may have changed."""
         known = self._folders.get(request.lora_path)
         if known is not None and known.settled and known.files == _files_of(request):
             return known.digest
@@ -134,7 +136,7 @@ def _pieces_of(adapter: Any, config: Any) -> Iterator[Any]:
         for name in ("lora_a", "lora_b"):
             if (tensor := getattr(weights, name)) is None:
                 continue
-            # Clone unpinned tensors, which may be memory-mapped from a file that changes later.
+            # An unpinned tensor may be memory-mapped from a file that changes later, so copy it.
             if not tensor.is_pinned():
                 setattr(weights, name, tensor := tensor.clone())
             yield repr((module, name, weights.scaling, tensor.dtype, tensor.shape)).encode()
@@ -152,32 +154,32 @@ class _Seen:
     """The current version of one LoRA adapter, and the requests that use it."""
 
     load: Load
-    # `tickets` records, for each request, which load of the adapter was hashed for it.
+    # Adapter loads are numbered. `tickets` maps each request to the load that supplied its digest.
     tickets: dict[int, int] = field(default_factory=dict)
 
 
 class WorkerAdapters:
-    """Answers the scheduler's requests for LoRA digests, and detects changed adapters.
+    """Hashes LoRA adapters for the scheduler, and detects when an adapter changes.
 
-    `manager` is vLLM's `WorkerLoRAManager`. No adapter can be hashed until it is set.
+    Before any adapter can be hashed, `manager` must be set to vLLM's `WorkerLoRAManager`.
     """
 
     def __init__(self) -> None:
         self.manager: Any = None
         self._seen: dict[LoraName, _Seen] = {}
-        # These `LoRARequest`s, keyed by request number, are waiting for their adapter's digest.
+        # `_unanswered` holds the requests whose LoRA adapter has not been hashed yet.
         self._unanswered: dict[int, Any] = {}
-        # `_answered` holds the `LoRARequest`s whose adapter is hashed and has not changed since.
+        # `_answered` holds the requests whose LoRA adapter still matches its reported hash.
         self._answered: dict[int, Any] = {}
         self._unchecked: set[tuple[int, LoraName]] = set()
         self._report = LoraReport()
         self._warnings = Throttle()
 
     def begin_step(self, plan: LoraPlan) -> None:
-        """Answers the scheduler's pending requests for adapter digests.
+        """Hashes the LoRA adapters that the scheduler has asked about.
 
-        At most one adapter is read from its files per step, because reading delays the running
-        requests.
+        Reading an adapter's files delays the running requests. Each step therefore reads at most
+        one adapter, and the others wait for a later step.
         """
         self._unchecked = plan.used
         self._unanswered |= plan.asked
@@ -185,7 +187,7 @@ class WorkerAdapters:
             self._unanswered.pop(ticket, None)
             if (request := self._answered.pop(ticket, None)) is not None:
                 del self._seen[lora_name(request)].tickets[ticket]
-        # Digests are cached for this step, since many requests may use the same adapter.
+        # Many requests may use the same adapter, so look up each adapter only once in this step.
         answers: dict[object, Load | None] = {}
         has_read = False
         for ticket, request in list(self._unanswered.items()):
@@ -204,7 +206,7 @@ class WorkerAdapters:
         self._report.digests.append(
             (ticket, (stages.rank_in_group, get_tp_group().rank_in_group), load.digest)
         )
-        # Disable saves, since each pipeline stage could still load a different adapter version.
+        # Each pipeline stage will load the adapter later and may get another version. Do not save.
         if stages.world_size > 1 and not load.number:
             self._report.read_only.append(ticket)
 
@@ -234,7 +236,7 @@ class WorkerAdapters:
         return Load()
 
     def check_load(self, ticket: int) -> None:
-        """Raises KvstoreError if the adapter has changed while the request waited."""
+        """Raises KvstoreError if the request's LoRA adapter has changed since it was hashed."""
         if (request := self._answered.get(ticket)) is not None:
             self._observe(lora_name(request), self._without_reading(request) or self._read(request))
         if ticket not in self._answered:
@@ -250,11 +252,11 @@ class WorkerAdapters:
             self._observe(name, _load_of(self._resident(lora_id)))
 
     def _observe(self, name: LoraName, load: Load) -> _Seen:
-        """Records a LoRA adapter's digest, and disables caching for its requests if the digest has
-        changed.
+        """Records a LoRA adapter's current digest.
 
-        That includes waiting requests, because they could mix adapter versions through a hit in
-        vLLM's prefix cache.
+        If the digest has changed, all requests that were given the old digest stop using the store.
+        Even a request that has not started yet must stop, because it could hit the other version's
+        KV in vLLM's prefix cache.
         """
         seen = self._seen.setdefault(name, _Seen(load))
         if load.digest != seen.load.digest:
@@ -267,10 +269,10 @@ class WorkerAdapters:
         return seen
 
     def refused(self, saves: dict[int, Move]) -> set[str]:
-        """Returns the requests whose KV must not be saved because their adapter has changed.
+        """Returns the requests that must not save KV because their LoRA adapter may have changed.
 
-        All tensor-parallel ranks must call this together, since each rank's KV depends on every
-        rank's adapter.
+        A changed adapter on one TP rank affects the KV of all ranks. The ranks therefore combine
+        their answers with an all-reduce, so every rank must call this method.
         """
         moves = [move for move in saves.values() if move.lora_ticket]
         if not moves:
@@ -285,7 +287,7 @@ class WorkerAdapters:
         if ticket not in self._answered:
             return False
         seen = self._seen[lora_name(self._answered[ticket])]
-        # Stop saving after an adapter reload, since pipeline stages may hold different versions.
+        # After an adapter is reloaded, pipeline stages may hold different versions, so stop saving.
         return get_pp_group().world_size == 1 or seen.tickets[ticket] == seen.load.number
 
     def take_report(self) -> LoraReport:

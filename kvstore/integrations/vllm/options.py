@@ -17,7 +17,7 @@ from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.versions import read_run
 
 _log = logging.getLogger("vllm.kvstore")
-# The timeout is short because a request cannot be scheduled until its prefix match ends.
+# A request cannot be scheduled while its prefix lookup is pending, so keep this timeout short.
 _MATCH_TIMEOUT_S: Final = 0.1
 _OF_PRIVATE_NODE: Final = (
     "dram",
@@ -77,11 +77,11 @@ class Options:
     kv_events: str = "host"
     # Each entry is a pipeline-parallel layout, given as the number of layers in each stage.
     pipeline_splits: tuple[tuple[int, ...], ...] = ()
-    # If true, the "dram" option is unset, so `Link` chooses the private node's memory size.
+    # `sizes_private` is true if "dram" is unset. The engine's own node is then sized automatically.
     sizes_private: bool = False
 
     def connect(self, address: str, spec: kvstore.BlockSpec) -> kvstore.Store:
-        """Connects to the store. If it is not running yet, every lookup misses until it is."""
+        """Connects to the store. This works even if the store is down, but lookups then miss."""
         return replace(self.connection, address=address).connect(spec)
 
 
@@ -94,7 +94,7 @@ class TierOptions:
     weights: str
     fixed_weights: bool
     run: str
-    locality: str  # The locality is "LOCAL", "REMOTE", or empty if it was not given.
+    locality: str  # `locality` tells vLLM if the tier is "LOCAL" or "REMOTE". It is "" if unset.
 
 
 def read_tier_options(given: dict[str, Any]) -> TierOptions:

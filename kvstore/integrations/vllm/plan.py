@@ -30,7 +30,7 @@ class LoraPlan:
     Each request with an adapter is identified by a ticket, which is a number starting at 1.
     """
 
-    # The workers must hash the adapters of these new `LoRARequest`s, keyed by request number.
+    # `asked` maps the number of each new request to the LoRA adapter that the workers must hash.
     asked: dict[int, Any] = field(default_factory=dict)
     # `used` holds the (vLLM id, name) of each LoRA adapter in this step.
     used: set[tuple[int, LoraName]] = field(default_factory=set)
@@ -41,14 +41,14 @@ class LoraPlan:
 class LoraReport:
     """The LoRA part of the workers' report to the scheduler.
 
-    Each entry of `digests` is (request number, (stage, rank), adapter digest).
+    Each entry of `digests` is (request number, (pipeline stage, TP rank), adapter digest).
     """
 
     digests: list[tuple[int, tuple[int, int], bytes]] = field(default_factory=list)
-    # The LoRA adapters of these requests have changed since they were hashed.
+    # `outdated` lists the requests whose LoRA adapter has changed since it was hashed.
     outdated: list[int] = field(default_factory=list)
     changed: list[LoraName] = field(default_factory=list)
-    # These requests may load KV but will not save any.
+    # `read_only` requests must not save KV, as their adapter may differ between pipeline stages.
     read_only: list[int] = field(default_factory=list)
 
     def __bool__(self) -> bool:
@@ -69,8 +69,8 @@ class Setup:
 
     address: str
     spec: kvstore.GroupSpec
-    first_groups: list[int]  # The list holds the index of each pipeline stage's first KV group.
-    # `other_splits` lists the other pipeline-parallel layouts whose KV this engine can load.
+    first_groups: list[int]  # The KV groups of pipeline stage i start at index `first_groups[i]`.
+    # `other_splits` lists the pipeline-parallel layouts of other engines whose KV can be loaded.
     other_splits: list[tuple[kvstore.GroupSpec, list[HeldGroup]]] = field(default_factory=list)
 
 
@@ -81,14 +81,15 @@ class Move:
     request: str
     keys: kvstore.Keys
     spans: list[kvstore.Span]
-    node: str = ""  # `node` is the preferred destination of a save.
-    lora_ticket: int = 0  # `lora_ticket` is the request's number, or 0 if it uses no LoRA adapter.
+    node: str = ""  # A save prefers the store node at this address.
+    # Each request that uses LoRA gets a number, its `lora_ticket`. Other requests have 0.
+    lora_ticket: int = 0
     # These parts of a load were saved by engines with other pipeline-parallel layouts.
     others: Sequence[SplitLoad] = ()
-    tokens: int = 0  # `tokens` is the transfer's end position, which may be inside a block.
+    tokens: int = 0  # The transfer ends at token position `tokens`, which may be inside a block.
 
     def all_spans(self) -> list[kvstore.Span]:
-        """Returns the transfer's block ranges, including those from other pipeline layouts."""
+        """Returns all block ranges that the transfer covers, from both `spans` and `others`."""
         return self.spans + [span for load in self.others for span in load.spans]
 
     def pages(self) -> list[int]:
@@ -110,10 +111,11 @@ class Plan(KVConnectorMetadata):
     # Each save is keyed by a sequence number, under which the workers report its result.
     saves: dict[int, Move] = field(default_factory=dict)
     lora: LoraPlan | None = None  # This field is None if the engine has LoRA disabled.
-    hands_over: bool = False  # If true, this engine has prefilled a request for a decode engine.
+    # If true, this is a prefill engine, so the store should keep its blocks for the decode engine.
+    hands_over: bool = False
     computes: bool = False
-    # `prepared` lists the pages that vLLM zeroes or overwrites with a copy in this step.
-    # `prepared` is None if there is a second connector, which could write to any page.
+    # `prepared` lists the pages that vLLM zeroes, copies into or fills with a Mamba checkpoint.
+    # A second connector could write to any page. In that case `prepared` is None, meaning "all".
     prepared: list[int] | None = None
 
 
@@ -133,8 +135,8 @@ class Report(KVConnectorWorkerMetadata):
     """The metadata that the workers send to the scheduler after a step."""
 
     workers: list[WorkerGroups]
-    # Each worker adds (save number, success) for every save that has finished.
-    # A save's success is None if it was skipped because its LoRA adapter changed.
+    # `saves` holds one (save number, success) pair per worker for every finished save.
+    # A save that was skipped because its LoRA adapter changed reports None, not True or False.
     saves: list[tuple[int, bool | None]]
     lora: LoraReport = field(default_factory=LoraReport)
 

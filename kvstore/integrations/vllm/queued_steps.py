@@ -21,10 +21,10 @@ from collections.abc import Collection
 
 
 class QueuedSteps:
-    """Tracks which pages may still be overwritten by the steps in the GPU's queue.
+    """Tracks the engine steps in the GPU's queue, and the pages that they may still overwrite.
 
-    `depth` is the maximum number of steps in flight. A depth of 0 makes every load wait for the
-    queue.
+    A KV load into such a page must wait for those steps. `depth` is the maximum number of queued
+    steps. Pass 0 to make every load wait.
     """
 
     def __init__(self, depth: int) -> None:
@@ -33,10 +33,10 @@ class QueuedSteps:
         self._last_computes = False
 
     def add(self, prepared: Collection[int] | None, *, computes: bool) -> None:
-        """Records a step and the pages that it initialises.
+        """Records a new engine step, and the pages that it zeroes or copies into.
 
-        vLLM does not wait for a step that computes no tokens, so its writes may still be pending
-        during the next step. The two steps are therefore tracked as one.
+        A step that computes no tokens is merged with the next step. vLLM does not wait for such an
+        empty step, so its writes may still be pending when the next one starts.
         """
         if self._last_computes:
             self._prepared.append(set())
@@ -45,7 +45,7 @@ class QueuedSteps:
             self._prepared[-1] = None if prepared is None else known.union(prepared)
 
     def leave_alone(self, pages: Collection[int]) -> bool:
-        """Returns True if no queued step can write any of a load's target pages."""
+        """Returns whether `pages` are safe from all engine steps that are queued on the GPU."""
         return bool(self._prepared) and all(
             each is not None and each.isdisjoint(pages) for each in self._prepared
         )
