@@ -33,11 +33,11 @@ class InvalidArgument(KvstoreError, ValueError):
 
 
 class SpecMismatch(InvalidArgument):
-    """An array's dtype or shape, or the namespace of keys, differs from the store's spec."""
+    """An array has the wrong dtype or shape for this store, or keys belong to another namespace."""
 
 
 class BlockTooLarge(InvalidArgument):
-    """A block is larger than the whole pool, or than the maximum block size."""
+    """A block is larger than the node's whole DRAM pool, or than the maximum block size."""
 
 
 class StaleKeys(KvstoreError):
@@ -62,7 +62,7 @@ class LeaseRevoked(KvstoreError):
 
 class ViewsRefused(KvstoreError):
     """Zero-copy views are unavailable; use `read` instead. Either the transport does not support
-    them, or the `view_fraction` limit has been reached.
+    views, or they would hold too much of the node's memory (see `view_fraction`).
     """
 
 
@@ -99,4 +99,4 @@ class DeviceFailed(KvstoreError):
 
 
 class NotEnoughMemory(KvstoreError, MemoryError):
-    """The machine, the cgroup or the limit on locked memory is too small for the pool."""
+    """The requested DRAM size exceeds what the machine, the cgroup or the memlock limit allows."""

@@ -35,8 +35,8 @@ class Finalizer:
 class _AfterHandlers:
     """Runs the pending finalizers after all `atexit` handlers.
 
-    Python destroys this object only after calling the last handler, so the work is done in the
-    destructor.
+    `atexit` holds the only instance of this class, and drops it after the last handler has run.
+    The finalizers therefore run in `__del__`.
     """
 
     def __call__(self) -> None:

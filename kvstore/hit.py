@@ -19,11 +19,13 @@ _TO_THE_END = (1 << 64) - 1
 
 
 class Match:
-    """Describes the cached prefix at the time of a lookup. `with match as hit` leases its blocks.
+    """The result of a prefix lookup, which says how much of a prompt is cached. To read the blocks,
+    lease them using `with match as hit`.
 
-    blocks: the number of cached blocks, not counting skipped ones.
-    by_node: maps each node's address ("local" in an embedded store) to the prefix length on that
-        node, longest first. The whole prefix can be longer, because it may span several nodes.
+    blocks: the number of cached blocks, counted from the lookup's `skip_blocks`.
+    by_node: maps each node's address to the prefix length on that node, longest first. An embedded
+        store has the address "local". The whole prefix can be longer, because it may span several
+        nodes.
     on_disk: how many of its blocks must first be read from an SSD.
     answered: False if no server could be reached, which counts as a miss.
     """
@@ -96,10 +98,10 @@ class Match:
 
 
 class Hit:
-    """A context manager that holds read leases on cached blocks, so that their memory is not
-    reused. It may hold fewer blocks than the prefix match found, if some were evicted in between.
+    """A context manager that leases the blocks of a prefix match, so that they are safe to read.
+    Blocks can be evicted before the lease starts, so a hit may be shorter than its match.
 
-    held: None while the hit is open; afterwards, whether the lease was still valid at the close.
+    held: whether the lease stayed valid until the hit was closed. It is None while the hit is open.
     """
 
     __slots__ = ("_leases", "_lengths", "_spec", "_timeout_ns", "_views", "held")
@@ -128,22 +130,24 @@ class Hit:
         return list(self._lengths)
 
     def read(self, out: Any, *, first: int = 0) -> GetResult:
-        """Copies the blocks from `first` on into `out`, and verifies their checksums.
+        """Copies the leased blocks into `out`, starting at block `first`, and verifies checksums.
 
-        `out` takes the same forms as in `Store.get`, and may have room for fewer or more blocks.
-        Surplus targets are left untouched, with the status MISS.
-        Raises SpecMismatch, and LeaseRevoked if the lease expired and its memory was needed.
+        `out` is a buffer or a list of buffers, as in `Store.get`. Copying stops when `out` is full.
+        Spare buffers are left untouched, and get the status MISS.
+        Raises SpecMismatch, or LeaseRevoked if the node reclaimed the memory of an expired lease.
         """
         check_shape(self._spec, out)
         return self._read(out, first, 0, _TO_THE_END, self._spec.block_bytes)
 
     def read_part(self, part: int, out: Any) -> GetResult:
-        """Copies one part (see `BlockSpec.parts`) of every block."""
+        """Copies one part of every block. A part is a byte range with its own checksum (see
+        `BlockSpec.parts`).
+        """
         start, length = _part_range(self._spec, part, self._lengths)
         return self._read(out, 0, start, length, length)
 
     def read_layer(self, layer: int, out: Any) -> GetResult:
-        """Copies one layer (all its parts) of every block."""
+        """Copies one layer's KV from every block into `out`."""
         start, length = _layer_range(self._spec, layer)
         return self._read(out, 0, start, length, length)
 
@@ -167,11 +171,12 @@ class Hit:
         return GetResult(codes, nbytes)
 
     def views(self) -> list[list[memoryview]]:
-        """Returns read-only, zero-copy views: a list of memoryviews per block, usually of length 1.
+        """Gives read-only access to the blocks in the node's memory, without copying them.
 
-        The lease lasts until all views, and all arrays made from them (np.frombuffer), are gone.
-        Checksums are not verified; call `verify` for that. A forked child does not inherit the
-        memory, and crashes (SIGSEGV) if it touches a view.
+        Returns a list of memoryviews for each block, usually just one. The blocks stay leased while
+        any view is in use, for example by a numpy array. Checksums are not verified; call `verify`
+        for that. A forked child does not inherit the memory, and crashes (SIGSEGV) if it touches a
+        view.
         Raises ViewsRefused beyond `view_fraction` of the pool, and over TCP or UCX.
         """
         views = self._leases.views()
@@ -204,7 +209,7 @@ class Hit:
                 view.release()
         self._views = []
         self.held = self._leases.release()
-        # Slices of a memoryview outlive its release(), so check whether any are still open.
+        # The caller may still hold a slice of a view, which would keep its block leased.
         alive = self._leases.num_exported()
         if alive and not quiet:
             raise BufferError(
@@ -224,7 +229,7 @@ class Hit:
 
 
 class Writing:
-    """Writes a put in parts, such as layer by layer. `Store.writing` creates it.
+    """A put whose data arrives in parts, such as one layer at a time. `Store.writing` creates it.
 
     Every part must be written once. The blocks become readable together when the `with` block ends,
     and `result` then holds the outcome.
@@ -244,12 +249,14 @@ class Writing:
         self.result: PutResult | None = None
 
     def part(self, part: int, blocks: Any) -> None:
-        """Writes one part (see `BlockSpec.parts`) of every block. Cached blocks are skipped."""
+        """Writes one part of every block, skipping the blocks that are already cached. A part is a
+        byte range with its own checksum (see `BlockSpec.parts`).
+        """
         start, length = _part_range(self._spec, part, [self._length])
         self._write(start, length, blocks)
 
     def layer(self, layer: int, blocks: Any) -> None:
-        """Writes one layer (all its parts) of every block."""
+        """Writes one layer's KV into every block."""
         start, length = _layer_range(self._spec, layer)
         self._write(start, length, blocks)
 
@@ -320,7 +327,7 @@ def _layer_range(spec: BlockSpec, layer: int) -> tuple[int, int]:
 
 
 def _num_blocks(out: Any, block_bytes: int | None) -> int:
-    """Returns how many blocks fit in the target `out`."""
+    """Returns how many blocks fit in the output buffer `out`."""
     shape = getattr(out, "shape", None)
     if isinstance(out, (list, tuple)):
         return len(out)
@@ -340,7 +347,7 @@ def _num_blocks(out: Any, block_bytes: int | None) -> int:
 
 
 def _leading(out: Any, count: int, room: int, block_bytes: int | None) -> Any:
-    """Returns the slice of the target `out` that holds its first `count` blocks."""
+    """Slices the output buffer `out` down to its first `count` blocks."""
     if count == room:
         return out
     shape = getattr(out, "shape", None)

@@ -19,8 +19,8 @@ PRIVATE_BYTES_MIN: Final = 4 << 30
 _GIB: Final = 1 << 30
 _TIMES_OWN_CACHE: Final = 2
 _NOT_KNOWN: Final = 2**64 - 1
-_USUAL_GPUS: Final = 8  # A host with no visible GPU is assumed to have this many GPUs.
-# These files exist only inside a container.
+_USUAL_GPUS: Final = 8  # If no GPU is visible, assume that the host has 8.
+# If any of the files below exists, this process is running in a container.
 _CONTAINER_FILES: Final = (".dockerenv", "run/.containerenv", "sys/fs/cgroup/memory.max")
 _CONTAINER_VARIABLES: Final = ("KUBERNETES_SERVICE_HOST", "container")
 
@@ -34,7 +34,7 @@ class Room:
 
 
 def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
-    """Returns how much memory the host and the cgroup have available for a private node.
+    """Returns the available memory of the host and the cgroup, for sizing an engine's own node.
 
     With `huge_pages`, only the reserved huge pages count. Tests pass a fake file system as `root`.
     """
@@ -48,18 +48,19 @@ def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
         return [host, Room(memory["of_cgroup"], of_pod or of_host)]
     contained = any((top / name).exists() for name in _CONTAINER_FILES)
     contained |= any(name in os.environ for name in _CONTAINER_VARIABLES)
-    # A container may have a hidden memory limit, so to be safe assume that no memory is free.
-    # An oversized node would exceed the pod's memory limit and get the engine OOM-killed.
+    # A container may have a memory limit that we cannot read, so assume that no memory is free.
+    # A node that exceeded the container's memory limit would get the engine OOM-killed.
     return [Room(0, of_host) if contained or host.spare_bytes == _NOT_KNOWN else host]
 
 
 def private_bytes(cache_bytes: int, gpus: int, rooms: list[Room], utilization: float = 1) -> int:
     """Returns the default DRAM size of the node that an engine starts for itself.
 
-    The goal is twice the engine's own cache. To avoid running out of memory, the engines together
-    take at most half of the available memory, divided by their GPU counts. A GPU memory
-    `utilization` of 1/n is taken to mean that n engines share each GPU.
+    The goal is twice the engine's own cache, and the minimum is 4 GiB. To avoid running out of
+    memory, a host's engines share half of the available memory. For example, an engine with 2 of
+    the 8 GPUs gets up to a quarter of that half.
     """
+    # If this engine uses 1/n of a GPU's memory, assume that n engines share the GPU.
     engines = max(1, int(1 / utilization))
     shares = [
         room.spare_bytes // (2 * engines) * min(gpus, room.gpus) // room.gpus for room in rooms
@@ -77,7 +78,7 @@ def advised_size(cache_bytes: int) -> str:
 class Capacities:
     """Compares a store's capacity (DRAM plus SSD) with that of an engine's own cache.
 
-    `engine_bytes` is the space that the engine's cached blocks would take in the store.
+    `engine_bytes` is how much space the store would need to hold the engine's whole cache.
     `store_bytes` is 0 if the store has not answered.
     """
 

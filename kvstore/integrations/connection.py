@@ -51,7 +51,7 @@ class Connection:
             raise NodeRefused(_with_advice(str(error))) from None
 
     def probe(self) -> kvstore.Store:
-        """Connects under a placeholder namespace, for use until the engine's namespace is known.
+        """Connects under a dummy model name, for tasks such as asking for the store's size.
 
         Raises the same errors as `connect`.
         """
@@ -73,9 +73,9 @@ class Connection:
         return usage.pool_bytes + usage.ssd_capacity_bytes
 
     def describe(self, spec: kvstore.BlockSpec, facts: Mapping[str, str]) -> kvstore.Store:
-        """Uploads the engine's settings, so that `kvstore explain` can show them.
+        """Uploads a hash of each engine setting, so that `kvstore explain` can compare engines.
 
-        Keep the returned client open, because it retries the upload if the server starts later.
+        The server may not be running yet, so keep the returned client open to let it retry.
         Raises the same errors as `connect`.
         """
         return self.connect(facts_spec(spec, facts), connections=1)

@@ -23,28 +23,25 @@ from kvstore.types import KEY_BYTES
 
 ABSENT, DRAM, SSD = 0, 1, 2  # `Store.watch` returns these tier numbers.
 BLOCKS_MAX: Final = 1 << 18
-# Blocks that are missing from this host stay tracked, because a replica may still arrive.
-# Missing blocks may fill at most 1/ABSENT_SHARE of the table of tracked blocks.
+# We keep watching a block that is absent from this host, because a replica may still arrive.
+# Blocks that this host does not store may use up to 1/8 of the tracking table.
 ABSENT_SHARE: Final = 8
 
 
 @dataclass(slots=True, eq=False)
 class Block:
-    """A tracked block, with its current storage tier and the tier that was last reported for it.
-
-    `keys` concatenates the block's keys for all ranks. The fields `about` and `index` hold the
-    caller's own data.
-    """
+    """One of the engine's blocks, and where this host stores it: in DRAM, on SSD, or nowhere."""
 
     name: Hashable
-    keys: bytes
+    keys: bytes  # The block has one key per rank, and `keys` concatenates them.
+    # The caller can keep its own data in `about` and `index`.
     about: Any
     index: int
     tier: int = ABSENT
     reported_tier: int = ABSENT
 
     def chains(self) -> set[bytes]:
-        """Returns the block's keys without their last bytes, which identify the rank."""
+        """Returns the block's prefix hashes, by stripping the rank and world size from each key."""
         return {self.keys[at : at + CHAIN_BYTES] for at in range(0, len(self.keys), KEY_BYTES)}
 
 
@@ -58,14 +55,14 @@ class HostBlocks:
         self._store, self._blocks_max = store, blocks_max
         self._blocks: dict[Hashable, Block] = {}  # The blocks are ordered from oldest to newest.
         self._by_chain: dict[bytes, tuple[Block, ...]] = {}
-        # `_absent` and `_unsure` are dicts that serve as ordered sets.
+        # `_absent` is an ordered set of the blocks that were not found on this host.
         self._absent: dict[Block, None] = {}
+        # `_unsure` is an ordered set of the blocks to ask the node about in the next poll.
         self._unsure: dict[Block, None] = {}
-        # `_unreported` holds the blocks whose tier change has not been reported yet.
+        # `_unreported` holds the blocks that have changed tier since the last `take_changes()`.
         self._unreported: dict[Hashable, Block] = {}
         self._answers = True
-        # `_resyncing` is true while all blocks are rechecked after a node has joined or left.
-        # Missing blocks stay tracked during the recheck, because their node may come back.
+        # `_resyncing` is true while all blocks are rechecked, for example after a node has left.
         self._resyncing = False
 
     def __len__(self) -> int:
@@ -74,8 +71,8 @@ class HostBlocks:
     def add(self, block: Block) -> None:
         """Starts tracking a block.
 
-        If one with the same name is already tracked, the new block replaces it and inherits its
-        current and reported tiers.
+        The block replaces any tracked block with the same name. It inherits the old block's tier,
+        so the replacement is not reported as a change.
         """
         if (known := self._blocks.get(block.name)) is not None:
             block.tier = known.tier
@@ -89,9 +86,10 @@ class HostBlocks:
         self._unsure[block] = None
 
     def touch(self, names: Iterable[Hashable]) -> None:
-        """Marks the named blocks as the newest, so that a full table drops them last.
+        """Marks blocks as recently used, so that they are the last to be forgotten.
 
-        To save time, this is skipped while the table is at most half full.
+        Blocks are forgotten when the tracking table fills up. To save time, this call does nothing
+        until the table is more than half full.
         """
         for name in names if 2 * len(self._blocks) > self._blocks_max else ():
             if name in self._blocks:
@@ -115,7 +113,10 @@ class HostBlocks:
             self._forget(block)
 
     def report_again(self) -> None:
-        """Queues all stored blocks to be reported again, after the listener has lost its state."""
+        """Makes the next `take_changes()` report every stored block as new.
+
+        Call this when the receiver has discarded the earlier reports.
+        """
         self._unreported.clear()
         for block in self._blocks.values():
             block.reported_tier = ABSENT
@@ -135,7 +136,7 @@ class HostBlocks:
         InvalidArgument if the node's release is too old.
         """
         try:
-            # The first query lists the changed keys, and the second fetches their tiers.
+            # Ask the node twice: first which blocks have moved, and then which tier they are in.
             for _ in range(2):
                 self._ask()
                 if not self._unsure:
@@ -157,7 +158,7 @@ class HostBlocks:
                     self._forget(block)
 
     def _ask(self) -> None:
-        # After an outage, test the connection first, because the full query is costly to build.
+        # After an outage, send an empty query first, because a query for all blocks is costly.
         if not self._answers:
             self._note(self._store.watch([]).changed)
         blocks = list(self._unsure)
@@ -171,6 +172,7 @@ class HostBlocks:
             self._set_tier(block, ABSENT if ABSENT in shards else max(shards))
             if block.tier != ABSENT:
                 self._absent.pop(block, None)
+            # A node that has just left may come back, so do not give up on its blocks yet.
             elif not self._resyncing:
                 self._absent[block] = None
         self._unsure.clear()

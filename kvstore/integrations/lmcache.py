@@ -26,11 +26,11 @@ from kvstore.errors import NodeRefused, NodeUnavailable
 from kvstore.integrations.connection import Warnings
 from kvstore.integrations.options import AdapterOptions
 
-# A completion holds the task id, its success, an error message, and one flag per key.
+# LMCache gets each task's result as (task id, success, error message, success of each key).
 Completion: TypeAlias = tuple[int, bool, str, list[bool]]
 
 _log = logging.getLogger("kvstore.lmcache")
-# Queued tasks must expire before LMCache reuses their buffers (after 300 s by default).
+# Drop a task after 60 s in the queue, because LMCache reuses its buffers after 300 s by default.
 QUEUED_S_MAX: Final = 60.0
 OWN_OPTIONS: Final = ("weights", "require_salt")
 _NOT_IN_KEYS: Final = (
@@ -76,7 +76,7 @@ class KvstoreL2Connector:
 
     def submit_batch_set(self, keys: Sequence[str], buffers: Sequence[memoryview]) -> int:
         def save(keys: list[str], buffers: list[memoryview]) -> list[bool]:
-            # Chunks arrive in prompt order, so the store can evict a prompt from its end.
+            # LMCache passes a prompt's chunks in order, so the store can evict the last ones first.
             result = self._store.put(keys, buffers)
             self._warnings.check("saved", result)
             return list(map(bool, result))
@@ -86,7 +86,7 @@ class KvstoreL2Connector:
     def submit_batch_exists(self, keys: Sequence[str]) -> int:
         def look_up(keys: list[str]) -> list[bool]:
             held = self._held(keys)
-            # Count each key as a separate lookup, because a batch may mix several requests.
+            # A batch may mix several prompts, so the hit statistics count each key on its own.
             self._store._count_lookup(keys, held, chain=False)
             return held
 
@@ -96,7 +96,7 @@ class KvstoreL2Connector:
         def load(keys: list[str], buffers: list[memoryview]) -> list[bool]:
             result = self._store.get(keys, buffers)
             self._warnings.check("loaded", result)
-            # Fail the load if a chunk is smaller than its buffer, since its KV shape must be wrong.
+            # A chunk that does not fill its buffer has the wrong KV shape, so fail that load.
             sizes = zip(result, result.nbytes.tolist(), buffers, strict=True)
             return [bool(status) and size == buffer.nbytes for status, size, buffer in sizes]
 
@@ -114,7 +114,7 @@ class KvstoreL2Connector:
         with self._lock:
             completions, self._completions = self._completions, []
             if completions and self._event_fd >= 0:
-                # LMCache may have read the eventfd already.
+                # Reset the eventfd. The read fails harmlessly if LMCache has reset it already.
                 with contextlib.suppress(BlockingIOError):
                     os.eventfd_read(self._event_fd)
         return completions
@@ -170,7 +170,7 @@ class KvstoreL2Connector:
                     why = f"{flags.count(False)} of {len(keys)} chunks were not saved"
             except (NodeUnavailable, NodeRefused) as error:
                 self._warnings.away(why := repr(error))
-            # Every error must produce a completion, or the request would wait forever.
+            # Catch every error, or LMCache would wait forever for this task's result.
             except Exception as error:
                 self._warnings.say(type(error).__name__, why := repr(error))
             with self._lock:

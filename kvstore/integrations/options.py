@@ -37,8 +37,8 @@ CONNECTION_NAMES: Final = (
 class AdapterOptions:
     """Gives type-checked access to an engine adapter's options.
 
-    The `where` argument names the section of the engine's configuration, for error messages. The
-    `own` argument lists the options that the adapter accepts in addition to the connection options.
+    `where` is the name of the configuration section, which error messages quote. Every adapter
+    accepts the connection options, and `own` lists this adapter's additional options.
     """
 
     def __init__(self, given: Mapping[str, Any], where: str, own: Collection[str] = ()) -> None:

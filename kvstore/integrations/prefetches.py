@@ -17,7 +17,7 @@ import kvstore
 from kvstore import _core
 from kvstore.integrations.connection import Throttle
 
-# Once this many prefetches are queued, as during an outage, further ones are dropped.
+# Prefetches pile up during an outage, so new ones are dropped once 256 are queued.
 _UNSENT_MAX: Final = 256
 
 

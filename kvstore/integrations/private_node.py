@@ -26,7 +26,7 @@ from kvstore.finalize import Finalizer
 
 # The startup timeout is long because the node may have to scan a large SSD tier.
 _START_S: Final = 120.0
-_SAVE_S: Final = 20.0  # This timeout limits flushing the node's DRAM to SSD at shutdown.
+_SAVE_S: Final = 20.0  # At shutdown, the node gets 20 s to save its blocks to SSD.
 _DETACH: Final = """
 import os, runpy
 if child := os.fork():
@@ -78,7 +78,7 @@ class PrivateNode:
         return [line for line in self._run.read_log() if _matters(line)]
 
     def close(self) -> None:
-        """Stops the node, and waits until it has written its pool to the SSD tier, if any."""
+        """Stops the node and waits for it to exit. A node with an SSD first saves its blocks."""
         self._run.stop()
 
 

@@ -33,16 +33,17 @@ def minor_of(version: str) -> Minor:
 class Releases:
     """The range of an engine's minor releases that an adapter is tested with.
 
-    Older engine releases keep their block keys, so that upgrading kvstore does not invalidate the
-    cache. Up to `shared_until`, keys omit the engine's version, as in kvstore 0.3.0. Up to
-    `literal_until`, keys are computed as in kvstore 0.4.0.
+    kvstore has changed how it computes block keys. Each change applies only to newer engine
+    releases, so that upgrading kvstore does not invalidate an existing cache.
     """
 
     adapter: str
     engine: str
     oldest: Minor
     newest: Minor
+    # Engine releases up to `shared_until` share their blocks with each other, as in kvstore 0.3.0.
     shared_until: Minor
+    # For engine releases up to `literal_until`, block keys are computed as in kvstore 0.4.0.
     literal_until: Minor
 
     @property
@@ -75,10 +76,10 @@ class Releases:
         )
 
     def is_literal(self, version: str) -> bool:
-        """Returns whether block keys for this engine version are computed as in kvstore 0.4.0.
+        """Returns whether to compute block keys as kvstore 0.4.0 did, to keep old caches valid.
 
-        kvstore 0.4.0 hashed all weight files, even unused ones, and did not normalise dtype aliases
-        such as "half".
+        kvstore 0.4.0 hashed all weight files, even unused ones. It also treated dtype aliases, such
+        as "half" and "float16", as different dtypes.
         """
         return minor_of(version) <= self.literal_until
 
@@ -111,7 +112,7 @@ def variable_names(prefix: str, text: str) -> frozenset[str]:
 def unknown_settings(
     values: Mapping[str, object], defaults: Mapping[str, object], known: Container[str]
 ) -> list[str]:
-    """Returns `name=value` for each setting that is neither in `known` nor at its default."""
+    """Returns `name=value` for each non-default setting, skipping the names in `known`."""
     texts = {name: _text(value) for name, value in values.items() if name not in known}
     return [
         f"{name}={text}"

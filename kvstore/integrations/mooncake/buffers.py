@@ -64,7 +64,10 @@ class Buffers:
         return OK
 
     def room(self, address: int) -> int | None:
-        """Returns the bytes from `address` to the end of its buffer, or None if unregistered."""
+        """Returns how many bytes lie between `address` and the end of its registered buffer.
+
+        Returns None if no registered buffer contains the address.
+        """
         return next((each.stop - address for each in self._all if address in each), None)
 
     def on_gpu(self, address: int) -> bool:

@@ -15,12 +15,12 @@ from kvstore.arguments import resolve_keys, sources
 if TYPE_CHECKING:
     import kvstore
 
-# A node's "no SSD" answer is cached only briefly, because it could restart with an SSD.
+# We remember only briefly that a node has no SSD, because the node could restart with one.
 USAGE_S: Final = 0.25
 
 
 class Nodes:
-    """Sends an upsert's requests to the nodes that `store` is connected to."""
+    """Sends the requests that are needed to overwrite objects, such as removing the old values."""
 
     def __init__(self, store: kvstore.Store) -> None:
         self._spec, self._native = store.spec, store._native
@@ -31,13 +31,14 @@ class Nodes:
         return resolve_keys(self._spec, names)[0]
 
     def look(self, keys: Any) -> tuple[tuple[bool, bool, bool, bool], int]:
-        """Fetches the state of the nodes before an upsert.
+        """Finds out whether old values of the keys may exist, before an upsert overwrites them.
 
-        Returns the fields of an `UpsertView`, and an id of the current node list. With a standalone
-        node, the existence check is skipped, because the put itself reports existing keys.
+        Returns a pair. The first item holds the four flags of `UpsertView` (cpp/client/upsert.h).
+        The second is a fingerprint of the cluster's node list.
         """
         if (found := self._native.look_at_nodes(keys)) is not None:
             return found
+        # With a standalone node, skip the lookup, because the put will report any existing key.
         if (now := time.monotonic()) >= self._without_ssd_until:
             usage = self._native.usage()
             if usage.get("ssd_capacity_bytes") or usage.get("ssd_disks"):
@@ -56,20 +57,23 @@ class Nodes:
     def remove(self, keys: Any) -> tuple[int, list[bool]]:
         """Removes the keys from all nodes.
 
-        Returns an id for the set of nodes that answered, and whether each key was hard-pinned.
+        Returns a pair. The first item is a fingerprint of the nodes that answered. The second says
+        which keys had a persistent pin.
         """
         return self._native.remove_with_pins(keys)
 
     def raise_counter(self, listed: int) -> bool:
-        """Increments the upsert counter, which lets a node detect that it has missed an upsert.
+        """Increments a counter on all online nodes before objects are overwritten.
 
-        Returns False if the node list has changed since `look()` returned the id `listed`.
+        An offline node keeps the old count, so it can tell later that its values may be stale.
+        Returns False if the node list has changed since `look()`.
         """
         return self._native.raise_upsert_counter(listed)
 
     def disputed(self, keys: Any, reached: int | None) -> list[bool]:
-        """Returns, for each key, whether two nodes may hold conflicting values.
+        """Returns, for each key, whether concurrent upserts may have left conflicting values.
 
-        The `reached` argument is the node set id from `remove()`, or None if nothing was removed.
+        The check must cover the same nodes that removed the old values. `reached` identifies those
+        nodes, and comes from `remove()`. Pass None if `remove()` was not called.
         """
         return self._native.disputed(keys, reached)

@@ -38,19 +38,19 @@ from kvstore.types import Status, Statuses
 
 Key: TypeAlias = str | bytes
 NAME_BYTES_MAX: Final = 512  # The store accepts block names up to this length.
-# An overlong key is shortened to this many bytes from each end, with its hash in between.
+# An overlong key keeps its first and last 223 bytes, and a hash replaces the middle.
 _END_BYTES: Final = 223
 _DIGEST: Final = re.compile("\0[0-9a-f]{64}\0")
 BATCH_MAX: Final = 65536  # One call to the store takes at most this many blocks.
-# If an object's size is unknown, a get guesses a buffer size up to this limit.
-# Sizes above 1 MiB are not guessed, since asking costs little compared with the transfer.
+# To avoid asking for an object's size, a get first tries a buffer of guessed size, up to 1 MiB.
+# For an object above 1 MiB, asking for its size costs little compared with the transfer.
 GUESS_BYTES_MAX: Final = 1 << 20
 # After removing objects, the client waits at most this long for the master's index to drop them.
 # The master's index lags because nodes report their changes only every 10 ms.
 REPORT_S: Final = 1.0
 SOFT_PIN_S: Final = 1800.0  # Soft pins last 30 minutes by default, as in Mooncake.
-SOFT_PIN_MS_MAX: Final = 2**42  # With this cap, the duration in nanoseconds fits into 63 bits.
-# On nodes older than release 0.5, soft pins are limited to this fraction of the node's memory.
+SOFT_PIN_MS_MAX: Final = 2**42  # The cap keeps a pin's duration in nanoseconds within 63 bits.
+# Nodes before release 0.5 do not limit soft pins, so the client caps them at 25% of the DRAM.
 SOFT_PIN_FRACTION: Final = 0.25
 _CODES: Final = {
     Status.OK: codes.OK,
@@ -87,7 +87,7 @@ def _name(key: object) -> Key:
     if not 0 < len(name) <= NAME_BYTES_MAX:
         digest = hashlib.sha256(name).hexdigest().encode()
         name = b"\0".join([name[:_END_BYTES], digest, name[-_END_BYTES:]])
-    # An ASCII key must get the same name whether it is passed as str or as bytes.
+    # Decode ASCII keys, so that b"abc" and "abc" compare as the same key.
     return name.decode() if name.isascii() else name
 
 
@@ -111,7 +111,7 @@ class Objects:
         self.warnings.connected(self.store, "Mooncake's objects")
         self._guess_bytes = 4096
         self._lock = threading.Lock()  # The lock guards the fields below.
-        # The connections for puts are keyed by (replica count, whether to prefer the local node).
+        # Puts with different replica counts or placement options need separate connections.
         self._writers = {(1, False): self.store}
         self._nodes = {self.store: Nodes(self.store)}
         self._soft_pins = SoftPins()
@@ -119,7 +119,7 @@ class Objects:
         self._pending_removals: set[Key] = set()
         # `_missed` holds the keys already counted as misses, so that none is counted twice.
         self._missed: set[Key] = set()
-        # These objects may be stored but not yet pinned, so a later put retries the pin.
+        # `_pending_pins` holds the keys that still need a pin. Putting a key again retries its pin.
         self._pending_pins: set[Key] = set()
 
     def close(self) -> None:
@@ -128,10 +128,10 @@ class Objects:
                 store.close()
 
     def batched(self, call: Callable[[slice], list[int]], first: int, end: int) -> list[int]:
-        """Runs `call` on the slice [first, end) of a batch, and returns a status code per object.
+        """Runs `call` on the objects [first, end) of a batch, and returns a status code for each.
 
-        kvstore rejects a whole batch if one object is invalid, whereas Mooncake rejects only that
-        object. A rejected batch is therefore bisected to isolate the invalid objects.
+        One invalid object makes kvstore reject the whole batch, but Mooncake rejects only that
+        object. To match Mooncake, we split a rejected batch in half and retry each half.
         """
         if first == end:
             return []
@@ -163,7 +163,7 @@ class Objects:
 
         def put_part(part: slice) -> list[int]:
             check_keys(keys[part])
-            # Retry any failed removal of these keys first, or an old value could reappear.
+            # If removing a key failed earlier, its old value may still exist, so remove it now.
             if self._pending_removals:
                 self._remove([name for name in names[part] if name in self._pending_removals])
             return self._write(names[part], blocks[part], config, exclusive=False)
@@ -177,15 +177,15 @@ class Objects:
         return not fault
 
     def nodes(self, config: ReplicateConfig) -> Nodes:
-        """Returns the `Nodes` wrapper of the connection that suits the put options in `config`."""
+        """Returns the `Nodes` object to use for an upsert with the options in `config`."""
         writer = self._writer(config)
         return self._nodes.get(writer) or self._nodes.setdefault(writer, Nodes(writer))
 
     def note_upserted(self, names: list[Key], nodes: Nodes) -> None:
-        """Looks up keys that were upserted over another connection.
+        """Refreshes the main connection's lookup cache after an upsert over another connection.
 
-        Otherwise the main connection could still remember the keys as missing, and its next put
-        would skip the check for an existing value.
+        The cache may still say that the keys do not exist. The next put would trust the cache, and
+        store a second value for the same key.
         """
         if nodes is not self._nodes[self.store]:
             self.store.exists(names)
@@ -226,9 +226,9 @@ class Objects:
             return self._writers[replicas, local]
 
     def _to_pin(self, names: list[Key], result: Statuses) -> list[int]:
-        """Returns the indices of the objects that need a pin.
+        """Returns the indices of the objects to pin against eviction after a put.
 
-        This includes objects that an earlier put stored but failed to pin.
+        These are the newly stored objects, and any that an earlier put stored but failed to pin.
         """
         with self._lock:
             for name, status in zip(names, result, strict=True):
@@ -244,7 +244,7 @@ class Objects:
         if not config.with_hard_pin:
             self._pin_softly(names, config.soft_pin_ttl_ms)
         elif self.store.pin(names, keep=True) < len(names):
-            # A concurrent upsert may have removed an object before it could be pinned.
+            # If another client removed an object meanwhile, return EXISTS to make our upsert retry.
             if exclusive:
                 lost = {name for name in names if not self.store.pin([name], keep=True)}
                 if not any(map(self._pin_is_refused, lost)):
@@ -258,7 +258,7 @@ class Objects:
     def _pin_is_refused(self, name: Key) -> bool:
         """Returns whether the object exists but cannot be pinned.
 
-        The pin is tried four times, to rule out a race with a concurrent writer.
+        A pin also fails while another client is replacing the object, so try up to four times.
         """
         store = self.store
         return all(not store.pin([name], keep=True) and store.touch([name]) for _ in range(4))
@@ -284,7 +284,7 @@ class Objects:
         with self._lock:
             ended = self._soft_pins.take_ended(time.monotonic(), bytes_max)
         for first in range(0, len(ended), BATCH_MAX):
-            # Avoid `Store.unpin`, which could release a hard pin instead of our soft pin.
+            # `Store.unpin` could also release a persistent pin, so release only this client's pins.
             keys, _, _ = self.store._resolve(ended[first : first + BATCH_MAX])
             self.store._native.unpin_own(keys)
 
@@ -293,15 +293,16 @@ class Objects:
     def exists(self, keys: Sequence[Key]) -> list[int]:
         """Returns 1 for each key that exists, and 0 for the others.
 
-        An unreachable store gives 0, because callers would treat a negative code as true.
+        If the store is unreachable, every key gets 0. Callers would mistake a negative error code
+        for "exists".
         """
         return [max(code, 0) for code in self._held(names_of(keys))]
 
     def look_up(self, keys: Sequence[Key]) -> list[int]:
         """Works like `exists`, and also records misses in the hit statistics.
 
-        Misses must be recorded here, because callers never `get` a key that they found missing.
-        Repeated checks of a missing key count as one miss.
+        The statistics normally come from gets. But a caller skips the get for a missing key, so
+        that miss would go uncounted. Repeated checks of a missing key count as one miss.
         """
         names = names_of(keys)
         held = self._held(names)
@@ -337,9 +338,9 @@ class Objects:
         return result
 
     def _lease(self, names: list[Key]) -> kvstore.Hit:
-        """Takes read leases on the objects to learn their lengths, stopping at the first miss.
+        """Leases the objects up to the first missing one. Callers read the sizes from the result.
 
-        Unlike a prefix match, this call is not counted in the hit statistics.
+        `match_prefix` would work too, but it would count as a lookup in the hit statistics.
         """
         store = self.store
         leases = store._native.lookup(store._resolve(names)[0], 0, True)
@@ -369,7 +370,7 @@ class Objects:
             return [code or size for code, size in zip(_codes(result), sizes, strict=True)]
 
         found = self.batched(get_part, 0, len(names))
-        # A missing object must give NOT_FOUND even if its target buffer is too small.
+        # If the buffer is invalid and the object is also missing, report NOT_FOUND, not INVALID.
         if codes.INVALID in found:
             refused = [i for i, code in enumerate(found) if code == codes.INVALID]
             for i, held in zip(refused, self._held([names[i] for i in refused]), strict=True):
@@ -386,7 +387,7 @@ class Objects:
         left = [i for i, code in enumerate(held) if code == 1]
         self._count_misses([name for name, code in zip(names, held, strict=True) if code == 0])
         try:
-            # `_read_run` stops at the first missing key, so it is repeated for the rest.
+            # Each read stops at the first missing key, so skip that key and read the rest.
             while left:
                 run = self._read_run([names[i] for i in left[:BATCH_MAX]])
                 for i, value in zip(left, run, strict=False):
@@ -398,10 +399,10 @@ class Objects:
         return found
 
     def _get_guessing(self, names: list[Key]) -> BufferHandle | int | None:
-        """Reads one object into a buffer of guessed size, or returns None if it does not fit.
+        """Tries to read one object without first asking for its size, which saves two round trips.
 
-        Most objects are no larger than earlier ones, so the guess usually works. It saves the two
-        round trips that asking for the size would take.
+        The buffer size is a guess, based on earlier objects. Returns None if the buffer is too
+        small.
         """
         value = BufferHandle(self._guess_bytes)
         try:
@@ -419,7 +420,7 @@ class Objects:
             values = [BufferHandle(length) for length in hit.lengths]
             result = hit.read(values)
         for value, size in zip(values, result.nbytes.tolist(), strict=True):
-            # Trim the buffer, since a failover to another node may have read a shorter value.
+            # If a node failed, the read used another replica, whose value may be shorter.
             del value[size:]
         if values and len(values[-1]) <= GUESS_BYTES_MAX:
             self._guess_bytes = max(self._guess_bytes, len(values[-1]))
@@ -466,11 +467,11 @@ class Objects:
         def remove_part(part: slice) -> list[int]:
             held = self.store.exists_async(names[part]).wait()
             left = {name for name, there in zip(names[part], held, strict=True) if there}
-            # The master's index may lag, so `touch` confirms at the nodes that the objects exist.
+            # The master may still list objects that are gone, so check with the nodes themselves.
             if left and self.store.touch(list(left)) < len(left):
                 left = {name for name in left if self.store.touch([name])}
             self._remove(names[part])
-            # Wait until the master's index drops every key, even keys that were already gone.
+            # Even a key that no node held may still be in the master's index, so wait for all keys.
             self._until_gone(names[part])
             found = []
             # If a key is listed twice, only its first occurrence returns OK.
@@ -536,14 +537,14 @@ class Objects:
 
 
 def _codes(result: Statuses, code_of: list[int] = _CODE_OF) -> list[int]:
-    # A plain loop is faster than numpy here, because the CPU caches are cold after a transfer.
+    # Right after a transfer the CPU caches are cold, which makes numpy slower than a plain loop.
     return [code_of[status] for status in result.codes.tobytes()]
 
 
 def _text(name: Key) -> str:
-    """Returns a block name as text for regex matching.
+    """Converts a stored key into the text that `remove_by_regex` searches.
 
-    Very long keys are shortened with a hash. The hash is removed here, so that a pattern cannot
-    match it by accident.
+    A very long key is stored with a hash in place of its middle. Strip that hash, so that a pattern
+    cannot match it by accident.
     """
     return _DIGEST.sub("\0", name if isinstance(name, str) else name.decode(errors="replace"))

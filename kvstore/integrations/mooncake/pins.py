@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 
 class SoftPins:
-    """Tracks one client's soft pins.
+    """Tracks one client's soft pins, which protect objects from eviction for a limited time.
 
     If too many bytes are pinned, the pins that are closest to expiry are released early.
     """
@@ -26,7 +26,7 @@ class SoftPins:
         self._bytes = 0
 
     def add(self, name: str | bytes, size: int, deadline: float) -> None:
-        """Records a soft pin, replacing any earlier one for the same object."""
+        """Records that an object is pinned until `deadline`, replacing any earlier deadline."""
         self.forget([name])
         self._pins[name] = (number := next(self._numbers)), size
         self._bytes += size
@@ -37,7 +37,10 @@ class SoftPins:
         self._bytes -= sum(self._pins.pop(name, (0, 0))[1] for name in names)
 
     def take_ended(self, now: float, bytes_max: float) -> list[str | bytes]:
-        """Removes the pins that have expired or exceed `bytes_max`, and returns their names."""
+        """Forgets the expired pins, and returns the names of the objects to unpin.
+
+        If more than `bytes_max` bytes are still pinned, the pins closest to expiry end too.
+        """
         ended = []
         while self._by_deadline and (self._by_deadline[0][0] <= now or self._bytes > bytes_max):
             _, number, name = heapq.heappop(self._by_deadline)

@@ -21,7 +21,7 @@ Rows: TypeAlias = Sequence[Sequence[int]]
 
 
 class Ranges:
-    """Holds the open get and put sessions of one client."""
+    """Buffers whole objects in this process, so that a caller can read or write byte ranges."""
 
     def __init__(self, objects: Objects, buffers: Buffers) -> None:
         self._objects, self._buffers = objects, buffers
@@ -58,7 +58,7 @@ class Ranges:
         if len(keys) != len(sizes) or config.fault(len(keys)):
             return [codes.INVALID] * len(keys)
         config = copy.copy(config)
-        # Drop the per-key `group_ids`, because the keys may be stored in different batches.
+        # The keys may be stored in smaller batches, where `group_ids` would have the wrong length.
         config.group_ids = None
         found = []
         for key, size, held in zip(keys, sizes, self._objects.exists(keys), strict=True):
@@ -120,10 +120,10 @@ class Ranges:
     def gather(
         self, addresses: Sequence[int], keys: Sequence[Sequence[Key]], *tables: Sequence[Rows]
     ) -> list[list[list[int]]]:
-        """Reads byte ranges of objects into registered buffers, without a session.
+        """Fetches objects, and copies byte ranges of them into the caller's registered buffers.
 
-        `tables` holds the buffer offsets, the object offsets and the sizes, each indexed by
-        [buffer][key][range].
+        `tables` is three nested lists: the destination offsets, the source offsets and the sizes.
+        Each list is indexed by [buffer][key][range].
         """
         if any(len(each) != len(addresses) for each in (keys, *tables)):
             return [[[codes.INVALID]] for _ in addresses]

@@ -33,7 +33,7 @@ from kvstore.integrations.options import AdapterOptions
 _DEFAULT: Final = ReplicateConfig()
 _HEALTHY, _NOT_SET_UP, _UNREACHABLE = 0, 1, 2
 # A `_Write` is a put or upsert function that takes (keys, values, config).
-# The values are None if the user passed lists of different lengths.
+# A `_Write` function gets None instead of the values if the user's arguments were invalid.
 _Write = Callable[[Sequence[Key], list[Any] | None, ReplicateConfig | None], list[int]]
 
 
@@ -119,8 +119,8 @@ class MooncakeDistributedStore:
     def setup_dummy(self, mem_pool_size: int, local_buffer_size: int, server_address: str) -> int:
         """Connects to the kvstore master or node at `server_address`, just as `setup` does.
 
-        Mooncake's dummy mode creates a client without storage of its own, which is true of every
-        kvstore client.
+        In Mooncake, a dummy client is one that has no storage of its own. kvstore's clients never
+        have storage, so they need no special mode.
         """
         return self.setup("localhost", master_server_addr=server_address)
 
@@ -148,8 +148,8 @@ class MooncakeDistributedStore:
     def _lists(self, count: int, addresses: Rows, sizes: Rows) -> list[Any] | None:
         """Builds a list of buffers for each object from its addresses and sizes.
 
-        Returns None unless there are exactly `count` objects. An object gets an empty list if its
-        addresses and sizes do not pair up.
+        Returns None if the number of objects differs from `count`. An object gets an empty list if
+        it lacks a size or an address for one of its buffers.
         """
         if not count == len(addresses) == len(sizes):
             return None
@@ -290,8 +290,8 @@ class MooncakeDistributedStore:
     ) -> list[int]:
         """Checks which keys exist.
 
-        `policy` is validated but has no effect. In Mooncake it selects the objects to lease, and
-        kvstore's existence checks take no leases.
+        Mooncake also leases some of the objects, which `policy` selects. kvstore takes no leases
+        here, so it only validates `policy`.
         """
         if policy not in ("none", "LastHitOnly"):
             raise ValueError(f'the policy is {policy!r}; give "none" or "LastHitOnly"')
@@ -337,7 +337,7 @@ class MooncakeDistributedStore:
         prefer_alloc_in_same_node: bool = False,
     ) -> list[int]:
         found = self._get_into(keys, self._lists(len(keys), all_buffer_ptrs, all_sizes))
-        # Fail the read if an object is smaller than its buffers, since its KV shape must be wrong.
+        # An object that does not fill its buffers has the wrong KV shape, so fail that read.
         for i, (count, sizes) in enumerate(zip(found, all_sizes, strict=False)):
             if self._objects and 0 <= count < sum(sizes):
                 self._objects.warnings.say("short", f"{keys[i]!r} does not fill its buffers")
@@ -379,9 +379,9 @@ class MooncakeDistributedStore:
     # ---- tensors
 
     def _or_none(self, convert: Callable[..., Any], *arguments: Any) -> Any:
-        """Returns `convert(*arguments)`, or logs a warning and returns None if they are invalid.
+        """Calls `convert`, but turns InvalidArgument into a logged warning and the result None.
 
-        Mooncake's tensor calls do not raise for invalid tensors either.
+        This matches Mooncake, which raises no exception for an invalid tensor.
         """
         try:
             return convert(*arguments)
@@ -410,7 +410,7 @@ class MooncakeDistributedStore:
         )
 
     def _tensor_buffers(self, count: int, addresses: Sequence[int], sizes: Sequence[int]) -> Any:
-        """Returns the buffers for a put, or None if any does not hold a serialized tensor."""
+        """Returns the buffers for a put if they all hold serialized tensors, and None otherwise."""
 
         def checked() -> Any:
             for address, size in zip(addresses, sizes, strict=False):

@@ -15,11 +15,11 @@ from typing import Any, Final
 from kvstore.errors import InvalidArgument
 
 DIMS_MAX: Final = 8
-# The header starts with the magic, version, header size, dtype, ndim, shard marker and flags.
-# The header ends with the data offset, data size, global shape, local shape and shard axes.
+# Mooncake's tensor header starts with: magic, version, size, dtype, ndim, shard marker, flags.
+# Mooncake's tensor header ends with: data offset, data size, global shape, local shape, shard axes.
 HEADER: Final = struct.Struct(f"<IHHiiIIQQ{DIMS_MAX}q{DIMS_MAX}q136x")
 MAGIC, VERSION = 0x4D4F4F4E, 1
-# Each entry is (name, bytes per element), and its index is the dtype number in the header.
+# A tensor's dtype is stored as an index into this table of (name, bytes per element).
 DTYPES: Final = (
     ("float32", 4),
     ("float64", 8),
@@ -103,5 +103,5 @@ def memory_at(address: int, size: int) -> Any:
     """Returns a memoryview of the caller's host buffer. Raises InvalidArgument."""
     if address <= 0 or size < 0:
         raise InvalidArgument(f"invalid buffer at {address} with {size} bytes")
-    # Use one ctypes array type for all sizes, because ctypes caches every type that it creates.
+    # ctypes would cache a new array type for every size, so use one huge type and slice it.
     return memoryview(_ANY_MEMORY.from_address(address)).cast("B")[:size]

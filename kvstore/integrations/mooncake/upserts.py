@@ -20,7 +20,7 @@ from kvstore.integrations.mooncake.values import ReplicateConfig
 
 
 class Upserts:
-    """Runs the upserts of one client."""
+    """Implements Mooncake's upsert, which is a put that overwrites any existing value."""
 
     def __init__(self, objects: Objects, connection: Connection) -> None:
         self._objects, self._timeout_ns = objects, int(connection.options.timeout_s * 1e9)
@@ -60,7 +60,7 @@ class _UpsertIo:
         self.nodes = objects.nodes(config)
         self.names = self._left = list(blocks)
         self.results: dict[Key, int] = {}
-        # `reached` identifies the set of nodes that answered the last `remove` call.
+        # `reached` is a fingerprint of which nodes have removed the old values.
         self.reached: int | None = None
         self._keys, self._listed = self.nodes.keys(self.names), 0
 

@@ -21,7 +21,7 @@ NOT_SUPPORTED: Final = -1012
 
 
 class SoftPinAction(enum.IntEnum):
-    """Selects whether a put gives its objects a soft pin."""
+    """Selects whether a put protects its objects from eviction for a limited time."""
 
     PRESERVE = 0
     ENABLE = 1
