@@ -18,7 +18,7 @@ from kvstore._core import NODE_DEFAULTS
 from kvstore.errors import InvalidArgument
 from kvstore.text import encoding_of
 
-# Each size unit maps to its exponent of 2.
+# Each unit maps to a power of 2: for example, 1 KiB is 2**10 bytes.
 _UNITS = {"": 0, "b": 0, "kib": 10, "mib": 20, "gib": 30, "tib": 40, "pib": 50}
 _DRAM_MIN = 1 << 20
 _DRAM_MAX = 1 << 50
@@ -33,7 +33,7 @@ REPLICAS_MAX: Final = 64
 PLACEMENTS: Final = ("age", "local")
 HUGE_PAGES: Final = ("auto", "on", "off")
 POLICIES: Final = ("lru", "2q", "lfu", "adaptive")
-# This is the default eviction policy of `kvstore node`, and of a node that an engine starts.
+# `NODE_POLICY` is the default eviction policy for `kvstore node` and for nodes that engines start.
 NODE_POLICY: Final = "adaptive"
 TRANSPORTS: Final = ("auto", "shm", "tcp", "ucx")
 
@@ -234,9 +234,10 @@ def _mostly_ascii(text: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class StoreOptions:
-    """The options of `kvstore.open`. A bad value raises InvalidArgument, which names its range.
+    """The options of `kvstore.open`. An invalid value raises InvalidArgument.
 
-    dram: the size of the memory pool, in bytes or as text ("4GiB"), in whole frames of 2 MiB.
+    dram: the size of the memory pool, in bytes or as text ("4GiB"). The pool is made of whole 2 MiB
+        pieces.
     timeout_s: the default timeout of a call, including its wait for space. The default is about the
         time it takes to recompute a prefix.
     lease_s: after this time a lease may be revoked if its memory is needed, unless it is a view.
@@ -345,10 +346,10 @@ class StoreOptions:
 
 @dataclass(frozen=True, slots=True)
 class ConnectOptions:
-    """The options of `kvstore.connect`. A bad value raises InvalidArgument, which names its range.
+    """The options of `kvstore.connect`. An invalid value raises InvalidArgument.
 
-    token: the cluster's or a tenant's token: str or bytes, or the pathlib.Path of its file, which
-        is read again each second. Only the file's owner and group may read it.
+    token: the access token of the cluster or of a tenant. Pass str, bytes, or the pathlib.Path of a
+        token file. The file is reread every second. Only its owner and group may have read access.
     timeout_s: the default timeout of a call. It also limits connecting, which gets at least 5 s.
     match_timeout_s: the deadline of `match_prefix` and `exists`. It is short, since a scheduler
         cannot wait for a node that hangs. A node that misses it is skipped until it answers.

@@ -17,7 +17,7 @@ from kvstore import _core
 from kvstore.spec import OWN_MODELS, OWN_NAMESPACES, BlockSpec
 from kvstore.text import listed
 
-# This table maps each cause of a miss to the text that follows "The block" in messages.
+# Each cause of a cache miss has a phrase for messages, as in "The block was evicted from DRAM".
 CAUSES: Final = {
     "not_stored": "was not stored",
     "evicted_dram": "was evicted from DRAM",
@@ -41,13 +41,14 @@ UNREAD_CAUSES: Final = {
 }
 SENTENCES: Final = CAUSES | UNREAD_CAUSES
 TIERS: Final = ("dram", "ssd")
-SOURCES: Final = {  # This table maps each source of a prompt's KV to its description in reports.
+# `SOURCES` has the display text for the three ways in which an engine can get a token's KV.
+SOURCES: Final = {
     "store": "loaded from the store",
     "engine": "in the engines' own caches",
     "computed": "computed",
 }
 CURVE_ERROR_MAX: Final = 0.04
-# Lookups may exceed the engines' reported tokens by this factor, since reports arrive late.
+# Engines report their token counts late, so the store's own count may be up to 1.5 times as high.
 _MATCHED_PER_REPORTED_MAX: Final = 1.5
 _NEARLY_ALL: Final = 0.9
 ID_SHOWN: Final = 12
@@ -67,8 +68,10 @@ def duration_text(seconds: float) -> str:
 class Explanation:
     """Explains where a cached prefix ends, and why. `str()` gives the explanation as a sentence.
 
-    blocks, on_disk: the leading blocks that are held, and how many of these are on an SSD.
-    cause: why the next block is missing, a key of `kvstore.demand.CAUSES`; empty if all are held.
+    blocks: the length of the cached prefix, in blocks.
+    on_disk: how many of those blocks are on an SSD.
+    cause: why the next block is missing, as a key of `kvstore.demand.CAUSES`. It is empty if the
+        whole prompt is cached.
     departed: about how many of the missing blocks the store has seen before. The others are new.
     ago_s: the time since the cause; None where that is not known.
     remembers_s: how far back the store's eviction records reach.
@@ -107,9 +110,10 @@ class Explanation:
 class Recent:
     """Counts the prompt tokens of the last `period_s` seconds, at most five minutes.
 
-    prompt_tokens: the tokens that engines have reported, keyed as in `SOURCES`.
-    unsplit_tokens, unsplit_hit_tokens: the tokens looked up and found by clients that do not report
-        their engine's own cache hits.
+    prompt_tokens: the counts that engines have reported, split into "store", "engine" and
+        "computed".
+    unsplit_tokens: the tokens looked up by clients that report no such counts.
+    unsplit_hit_tokens: how many of those tokens the store had.
     """
 
     period_s: float = 0.0
@@ -119,7 +123,9 @@ class Recent:
 
     @property
     def shares(self) -> dict[str, float]:
-        """Returns each source's share of the prompt tokens, or {} if no engine has reported any."""
+        """Returns the fractions of prompt tokens that were loaded from the store, cached in the
+        engine, or computed. Returns {} if no engine has reported its token counts.
+        """
         tokens = sum(self.prompt_tokens.values())
         return {name: self.prompt_tokens[name] / tokens for name in SOURCES if tokens}
 
@@ -133,7 +139,7 @@ class NamespaceDemand:
     id: str
     tenant: str
     model: str
-    spec: Mapping[str, str]  # The mapping holds the fields of the namespace's `BlockSpec` as text.
+    spec: Mapping[str, str]  # `spec` has the fields of the namespace's `BlockSpec`, as text.
     block_tokens: int
     hit_tokens: Mapping[str, int]
     missed_tokens: Mapping[str, int]
@@ -163,12 +169,13 @@ class CurvePoint:
 
 @dataclass(frozen=True, slots=True)
 class LiveCurve:
-    """Estimates the hit ratio as a function of capacity.
+    """Holds the hit ratios that a larger or smaller store would have, estimated by simulation.
 
-    points: the estimates; empty until some of the requested blocks have been stored.
+    points: one estimate per capacity. There are none until some requested blocks have been stored.
     held_blocks: the current capacity, in blocks.
-    blocks, window_s: how many blocks were requested, and over what time.
-    sample: the simulation uses one in this many keys.
+    blocks: the number of blocks that clients requested.
+    window_s: the period of those requests.
+    sample: the sampling rate. For example, 8 means that one key in 8 is simulated.
     real_hit_ratio: the share of the requested blocks that the store had.
     idle_s: the part of `window_s` without traffic.
     """
@@ -198,7 +205,7 @@ class LiveCurve:
         )
 
     def at(self, factor: float) -> CurvePoint | None:
-        """Returns the point at `factor` times the current capacity, or None."""
+        """Returns the hit ratio estimate for `factor` times the current capacity, or None."""
         return next((point for point in self.points if point.factor == factor), None)
 
 
@@ -206,10 +213,11 @@ class LiveCurve:
 class Demand:
     """Holds the hit statistics of a store, a node or a cluster's masters since they started.
 
-    namespaces: a `NamespaceDemand` for each namespace.
-    curve: the `LiveCurve` of the hit ratio over capacity.
-    period_s: the time that the counts cover; 0 for servers before 0.4.
-    policy_in_force: the active eviction policy, which is "lru" while `adaptive` gains nothing.
+    namespaces: the hits and misses of each namespace, as a `NamespaceDemand`.
+    curve: the estimated hit ratios at other capacities, as a `LiveCurve`.
+    period_s: the time that the counts cover. It is 0 for servers older than release 0.4.
+    policy_in_force: the active eviction policy. `adaptive` falls back to "lru" while it gains
+        nothing.
     gain_over_lru: the hit ratio of `adaptive` minus that of LRU. This field and the previous one
         are empty for servers before 0.4, and with a tenant token.
     ended: the summed counts of namespaces that no longer exist, or None. All totals include them.
@@ -224,8 +232,8 @@ class Demand:
 
     @property
     def counted(self) -> tuple[NamespaceDemand, ...]:
-        """Returns the statistics of every namespace, plus the combined entry for namespaces that no
-        longer exist, if any.
+        """Returns the statistics of each namespace. Namespaces that no longer exist are summed into
+        one extra entry.
         """
         return self.namespaces if self.ended is None else (*self.namespaces, self.ended)
 
@@ -266,8 +274,8 @@ class Demand:
 
     @property
     def recent(self) -> Recent:
-        """Returns the prompt tokens of the last few minutes, with each source's share in `shares`.
-        The result is empty for servers before 0.5.
+        """Returns how many prompt tokens were loaded from the store, cached in an engine, or
+        computed in the last few minutes. The result is empty for servers older than release 0.5.
         """
         return _sum_of([space.recent for space in self.namespaces])
 
@@ -293,8 +301,10 @@ def _sum_of(parts: Sequence[Recent]) -> Recent:
 
 
 def _split(period_s: float, prompts: Mapping[str, int], matched: int, found: int) -> Recent:
-    """Builds the token counts for one period. If the store counted far more tokens than the engines
-    reported, the excess is assumed to come from clients that send no reports.
+    """Combines the token counts that engines reported with the store's own lookup counts.
+
+    Some clients do not report their counts. If the store counted far more tokens than were
+    reported, the excess is attributed to those clients.
     """
     reported = sum(prompts.values())
     unsplit = matched - reported if matched > _MATCHED_PER_REPORTED_MAX * reported else 0
@@ -306,11 +316,10 @@ def _tokens_in(split: Recent) -> int:
 
 
 def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
-    """Returns (engine hit ratio, store hit ratio, is_mixed) since startup, or None without engine
-    reports.
+    """Returns the hit ratios since startup: first of the engines' own caches, then of the store.
 
-    `is_mixed` is true if some clients do not report their engine's own cache hits, so the store's
-    ratio may be too high.
+    The third value is True if the store's ratio may be too high. That happens when some engines do
+    not report their own cache hits. Returns None if no engine reports them.
     """
     spaces = demand.counted
     split = _sum_of([_split(0, of.prompt_tokens, of.tokens, saved_tokens([of])) for of in spaces])
@@ -322,8 +331,10 @@ def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
 
 
 def traffic_s(demand: Demand) -> float:
-    """Returns how many seconds of traffic the hit ratio curve is based on, excluding idle time. If
-    nearly all traffic came in a burst in the last few minutes, only those minutes count.
+    """Returns how many seconds of traffic the store has observed for its hit ratio estimates.
+
+    Idle time does not count. If nearly all traffic came in the last few minutes, only those minutes
+    count.
     """
     recent, window_s = demand.recent, demand.curve.window_s - demand.curve.idle_s
     is_burst = _tokens_in(recent) > _NEARLY_ALL * demand.tokens
@@ -361,8 +372,8 @@ def period_text(period_s: float) -> str:
 
 
 def unsplit_text(recent: Recent) -> str:
-    """Returns a sentence about clients that do not report their engine's own cache hits, or "" if
-    there are none.
+    """Returns a note that the store's hit ratio is only an upper bound, because some engines do not
+    report their own cache hits. Returns "" if all engines report them.
     """
     if not recent.unsplit_tokens:
         return ""
@@ -374,8 +385,8 @@ def unsplit_text(recent: Recent) -> str:
 
 
 def why_no_forecast(period_s: float) -> str:
-    """Returns why `period_s` seconds of traffic are too few for a forecast, or "" if they
-    suffice.
+    """Checks whether `period_s` seconds of traffic are enough to forecast hit ratios. Returns "" if
+    so, and otherwise a message for the user.
     """
     least_s = _core.timing_s("recent_period") / 5
     if period_s >= least_s:
@@ -413,8 +424,10 @@ def policy_text(demand: Demand) -> str:
 
 
 def differences(ours: Mapping[str, str], theirs: Mapping[str, str]) -> dict[str, tuple[str, str]]:
-    """Returns the fields in which two namespaces differ. If all visible fields are equal, their
-    secret salts must differ.
+    """Returns the fields in which two distinct namespaces differ.
+
+    The `salt` field is secret, so it cannot be compared. If all other fields are equal, the salt is
+    reported as the difference.
     """
     pairs = {name: (ours.get(name, ""), theirs.get(name, "")) for name in {**ours, **theirs}}
     found = {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
@@ -490,7 +503,12 @@ def _sources_of(engine: int, loaded: int, computed: int) -> dict[str, int]:
 
 
 def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tuple[str, str]]]:
-    """Returns the other namespaces of the spec's tenant and model, with the fields that differ."""
+    """Finds other namespaces with the same tenant and model as `spec`, and returns how each one
+    differs from `spec`.
+
+    The caller's own namespace is left out. If it has a secret salt and was opened with a tenant's
+    token, the server lists it under a different id.
+    """
     ours = BlockSpec.describe(spec.canonical())
     others = [
         space
@@ -498,7 +516,7 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
         if (space.tenant, space.spec.get("model")) == (spec.tenant, spec.model)
         and space.id != spec.namespace_id.hex()
     ]
-    # If our namespace's id is not listed, recognise our namespace by its spec and leave it out.
+    # The server may list our own namespace under a different id, so also compare the spec's fields.
     alike = [space for space in others if space.spec == ours]
     listed = any(space.id == spec.namespace_id.hex() for space in demand.namespaces)
     if not listed and len(alike) == 1:
@@ -507,12 +525,11 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
 
 
 # ---- engine settings behind a namespace ----------------------------------------------------------
-# Engine settings are not added to the BlockSpec, because that would change all block keys.
-# To publish its engine's settings, a connector opens an extra namespace whose spec lists them.
-# Only a short digest of each setting's value is sent, because some values are secret.
+# Connectors upload their engine's settings, so `kvstore explain` can say why two namespaces differ.
 
 _FACTS_MODEL: Final = "kvstore facts"
-_RECORD_BYTES_MAX: Final = 4096  # A store does not keep namespace records longer than this.
+# `_RECORD_BYTES_MAX` is the size of the largest serialised BlockSpec that a server remembers.
+_RECORD_BYTES_MAX: Final = 4096
 _TEXT_BYTES_MAX: Final = 1 << 20
 
 
@@ -525,11 +542,14 @@ class _FactsSpec(BlockSpec):
 
 
 def facts_spec(spec: BlockSpec, facts: Mapping[str, str]) -> BlockSpec:
-    """Packs a hash of each engine setting into a BlockSpec, so that a connector can publish the
-    settings by opening that namespace. If they do not all fit, the last settings share one hash.
+    """Returns a dummy BlockSpec that carries an engine's settings to the server.
+
+    A client sends its BlockSpec when it connects, so connecting with the dummy uploads the
+    settings. Adding the settings to the real BlockSpec would change all block keys.
     """
     pairs = list(facts.items())
     while True:
+        # Some engine settings are secret, so the server gets only a short hash of each value.
         digests = {name: hashlib.sha256(text.encode()).hexdigest()[:6] for name, text in pairs}
         packed = zlib.compress(json.dumps(digests, separators=(",", ":")).encode(), 9)
         about = _FactsSpec(
@@ -541,13 +561,15 @@ def facts_spec(spec: BlockSpec, facts: Mapping[str, str]) -> BlockSpec:
         )
         if len(about.canonical()) <= _RECORD_BYTES_MAX:
             return about
+        # The list of settings is too large, so merge its last quarter into one entry and try again.
         kept = len(pairs) * 3 // 4
         pairs = [*pairs[:kept], (f"{pairs[kept][0]} or a later one", repr(pairs[kept:]))]
 
 
 def read_facts(record: bytes) -> tuple[str, dict[str, str]] | None:
-    """Parses a record made by `facts_spec` into (namespace id, digests of the settings). Returns
-    None for any other record.
+    """Unpacks the engine settings that `facts_spec` has packed into a serialised BlockSpec.
+
+    Returns the engine's namespace id and a hash of each setting, or None for an ordinary BlockSpec.
     """
     described = BlockSpec.describe(record)
     if described.get("model") != _FACTS_MODEL:
@@ -557,7 +579,7 @@ def read_facts(record: bytes) -> tuple[str, dict[str, str]] | None:
         facts = json.loads(zlib.decompressobj().decompress(packed, _TEXT_BYTES_MAX))
         return described["weights"], {str(name): str(digest) for name, digest in facts.items()}
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError, zlib.error):
-        return None  # A malformed record is ignored, because any client could have sent it.
+        return None  # Any client can upload engine settings, so malformed ones are ignored.
 
 
 def facts_text(ours: Mapping[str, str], theirs: Mapping[str, str]) -> str:

@@ -24,7 +24,8 @@ from kvstore.daemon.metrics import serving
 from kvstore.errors import CannotListen
 
 TICK_S: Final = 0.1
-DRAIN_LOG_S: Final = 10.0  # While draining, the open responses are logged at this interval.
+# During shutdown, the conductor logs the number of unfinished responses at this interval.
+DRAIN_LOG_S: Final = 10.0
 # When the shutdown grace period ends, aiohttp waits this long before it aborts open responses.
 CUT_S: Final = 0.5
 

@@ -36,14 +36,17 @@ from kvstore.types import KEY_BYTES
 
 # A prompt above this size is not tokenised, because it exceeds the context length of most models.
 PROMPT_BYTES_MAX: Final = 4 << 20
-# A prompt that times out in /tokenize may be at fault itself, so only this many engines are tried.
+# Stop trying /tokenize after this many engines time out, since the prompt itself may be the cause.
 TOKENIZERS_MAX: Final = 2
-# One prompt may fill at most 1/8 of the prefix index, so that it cannot evict all other prompts.
+# A huge prompt gets at most 1/8 of the conductor's block index, so it cannot evict all the others.
 MEMORY_SHARES: Final = 8
 
 
 class PromptReader:
-    """Turns request bodies into `ParsedPrompt`s. The proxy sets `holders` if there is a master."""
+    """Tokenises each request's prompt, and finds the nodes that store its blocks.
+
+    Finding the nodes needs a master. If one is configured, the proxy sets `holders` to query it.
+    """
 
     def __init__(self, fleet: Fleet, relay: Relay, options: ServeOptions) -> None:
         self._fleet, self._relay = fleet, relay
@@ -74,7 +77,7 @@ class PromptReader:
         adapted = next(filter(None, (each.adapter_of(model) for each in engines)), "")
         listed = any(model in (each.models or ()) for each in engines)
         held = Held()
-        # Skip the store lookup with a cache salt or LoRA, as only the engine knows the block keys.
+        # With a cache salt or LoRA, only the engine knows the block keys, so do not ask the master.
         if self.holders is not None and counted and not salt and not adapted:
             held = await self.holders.find([each.identity for each in engines], counted)
         return ParsedPrompt(

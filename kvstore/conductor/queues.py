@@ -15,34 +15,36 @@ from typing import Final
 from kvstore.conductor.cost import CostModel
 from kvstore.conductor.learn import Learner, prefill_terms
 
-LATE_S: Final = 30.0  # A first token is never considered overdue before this many seconds.
-# A first token is overdue only once the wait exceeds the predicted TTFT by this factor.
+# An engine gets at least this many seconds to send a first token before it counts as stalled.
+LATE_S: Final = 30.0
+# An engine gets at least 10 times the predicted TTFT before it counts as stalled.
 LATE_TIMES: Final = 10.0
-# Two prefills count as one batch if they finish within 5% of the prefill time of each other.
+# First tokens that arrive close together (within 5% of the prefill time) count as one batch.
 BURST: Final = 0.05
-STEPS: Final = 16  # Each TBT sample is averaged over at least this many streamed tokens.
+# Each measurement of the time between tokens is an average over at least this many tokens.
+STEPS: Final = 16
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Flight:
-    """Tracks one in-flight request at an engine. `tokens`, `cached` and `copied` count tokens."""
+    """Tracks one in-flight request at an engine."""
 
     learner: Learner
-    tokens: int
-    cached: int
-    copied: int = 0
+    tokens: int  # `tokens` is the length of the prompt.
+    cached: int  # `cached` is the number of prompt tokens that are expected to be cache hits.
+    copied: int = 0  # `copied` is the number of cached tokens whose KV comes from another node.
     sent_s: float
-    due_s: float  # The first token is predicted to arrive at this time.
-    # This is True if the conductor can measure the request's TTFT, as with a streamed response.
+    due_s: float  # `due_s` is the predicted arrival time of the first token.
+    # `timed` is True if the conductor can measure the TTFT, for example in a streamed response.
     timed: bool
     handed: bool = False  # `handed` is True if another engine has run the request's prefill.
-    # Requests with media do not train the cost model, as download time distorts their latency.
+    # A prompt with media is not used to calibrate TTFT predictions, as downloads take extra time.
     has_media: bool = False
     first_s: float | None = None
-    # The output token count is known only for a non-streamed response that reports its usage.
+    # `generated` is the number of output tokens, read from the `usage` of a non-streamed response.
     generated: int | None = None
     alone: bool = True  # `alone` stays True while no other request overlaps this one at the engine.
-    # `steps` counts the tokens streamed during the current time-between-tokens sample.
+    # `steps` counts the tokens that have arrived since the decode speed was last measured.
     steps: int = 0
     stepped_s: float = 0.0
 
@@ -61,8 +63,8 @@ class Queue:
         self.flights: dict[Flight, None] = {}
         # These fields count the requests that other clients have sent directly to the engine.
         self.others_running = self.others_waiting = 0
-        self._last_s = 0.0  # The most recent prefill finished at this time.
-        # The engine ran untracked work until this time, so earlier latency samples are unreliable.
+        self._last_s = 0.0  # `_last_s` is the time when the most recent prefill finished.
+        # Other work may have delayed prefills that began before `_unseen_s`, so ignore their times.
         self._unseen_s = -1.0
         self._burst: _Burst | None = None
 
@@ -85,7 +87,9 @@ class Queue:
         self.others_running = others - self.others_waiting
 
     def first_token(self, now: float, flight: Flight) -> None:
-        """Records the arrival of a request's first token, and samples its latency if possible."""
+        """Records the arrival of a request's first token. If the measured TTFT is reliable, it is
+        used to improve later predictions.
+        """
         flight.first_s = flight.stepped_s = now
         if not flight.timed:
             return
@@ -101,13 +105,14 @@ class Queue:
             self._burst = _Burst(flight.learner, max(sent_s, self._last_s))
         self._burst.terms.append(prefill_terms(flight.tokens, flight.cached, flight.copied))
         self._last_s = now
-        if flight.has_media:  # Fetching media distorts the timing, so discard this batch's sample.
+        # The engine also spent time downloading media, so ignore how long this batch took.
+        if flight.has_media:
             self._unseen_s = max(self._unseen_s, now)
         if not self._waiting(now):
             self._close_burst()
 
     def streamed(self, now: float, flight: Flight, tokens: int) -> None:
-        """Records that `tokens` more tokens of a response have arrived, and samples the TBT."""
+        """Counts the newly arrived tokens of a response, to measure the time between tokens."""
         flight.steps += tokens
         if flight.timed and flight.steps >= STEPS:
             terms = [1, len(self.flights) + self.others_running, self._contexts()]
@@ -115,10 +120,12 @@ class Queue:
             flight.steps, flight.stepped_s = 0, now
 
     def ended(self, now: float, flight: Flight) -> None:
-        """Removes a finished or failed request, and samples its duration if possible."""
+        """Stops tracking a finished or failed request. If its measured duration is reliable, it is
+        used to improve later predictions.
+        """
         del self.flights[flight]
         if flight.first_s is None:
-            # The aborted request may have delayed other requests, so discard their latency samples.
+            # This aborted request may have delayed other prefills, so ignore how long they take.
             self._unseen_s = max(self._unseen_s, now)
         elif flight.timed:
             # Record the decode time only if the response had more than one token.
@@ -141,14 +148,14 @@ class Queue:
     def wait_s(self, now: float, cost: CostModel, usual_s: float) -> float:
         """Predicts how long a new prompt would wait in this engine's queue.
 
-        The wait includes the remaining time of the queued prefills. If they are already 2 s late,
-        they are assumed to need 2 s more. Prompts that bypassed the conductor have unknown lengths,
-        so each is assumed to take `usual_s` seconds.
+        Requests that bypassed the conductor have unknown prompt lengths. Each of those requests is
+        assumed to take `usual_s` seconds.
         """
         requests = len(self.flights) + self.others_running
         queue_s = cost.step(requests, self._contexts()) - cost.step(0, 0)
         if waiting := self._waiting(now):
             work_s = sum(cost.prefill(each.tokens, each.cached) for each in waiting)
+            # If the queued prefills should have finished 2 s ago, assume that they need 2 s more.
             queue_s += abs(work_s - (now - max(waiting[0].sent_s, self._last_s)))
         return queue_s + self.others_waiting * usual_s
 

@@ -21,9 +21,9 @@ from kvstore.conductor.fleet import Engine, Fleet
 from kvstore.conductor.health import Event
 from kvstore.daemon.log import Log
 
-# The current request's sequence number labels its lines in the `--explain` output.
+# `NUMBER` is the current request's sequence number, which starts each line of `--explain` output.
 NUMBER: Final = ContextVar("NUMBER", default=0)
-# These failures change an engine's health state at once. Other failures may not be its fault.
+# Only these failures change an engine's health at once, because a bad request can cause the others.
 EVENTS: Final = {
     Failure.UNREACHABLE: Event.NO_ANSWER,
     Failure.DISCONNECTED: Event.NO_ANSWER,
@@ -33,7 +33,7 @@ OnPiece = Callable[[bytes], bytes]
 
 
 class Relay:
-    """Forwards requests and records their failures. `explain` receives the `--explain` lines."""
+    """Forwards requests to engines and records failures. `explain` prints `--explain` output."""
 
     def __init__(
         self, fleet: Fleet, figures: Figures, log: Log, explain: Callable[[str], None] | None
@@ -45,7 +45,8 @@ class Relay:
     ) -> Page:
         """Sends a request, and returns the complete response without forwarding it to the client.
 
-        `recall_for` is passed to `Endpoint.begin`. Raises EngineFailed.
+        Raises EngineFailed. `recall_for` is the request's model name, which lets the request fail
+        over if the engine enters sleep mode. Pass None to keep the request on this engine.
         """
         async with AsyncExitStack() as stack:
             upstream, first = await engine.endpoint.begin(stack, request, body, recall_for)

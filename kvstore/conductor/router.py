@@ -13,8 +13,8 @@ from typing import Final
 
 from kvstore.conductor.cost import CostModel
 
-# A prefix is copied from a peer if it is more than this many times as long as the local one.
-# The exact threshold matters little: values from 1 to 8 perform within a few percent.
+# By default, an instance copies a peer's cached prefix if it is over twice as long as its own.
+# The threshold for copying a prefix matters little: values of 1 to 8 perform within a few percent.
 BALANCING_THRESHOLD: Final = 2.0
 ROUTERS: Final = ("random", "load_balancing", "cache_aware", "kvcache_centric")
 
@@ -23,9 +23,10 @@ ROUTERS: Final = ("random", "load_balancing", "cache_aware", "kvcache_centric")
 class Candidate:
     """Describes the current state of a prefill instance."""
 
-    queue_s: float  # A new prompt would wait this long for its prefill to start.
-    own_blocks: int  # The instance caches this many blocks of the prompt's prefix.
-    sending_s: float = 0.0  # The instance's outgoing link stays busy for this long.
+    queue_s: float  # `queue_s` is how long a new prompt would wait for its prefill to start.
+    own_blocks: int  # `own_blocks` is the number of prefix blocks that the instance has cached.
+    # `sending_s` is how long the instance still needs to finish sending KV to other instances.
+    sending_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +39,7 @@ class Route:
     # `source` is the instance to copy the cached prefix from, or None if no copy is needed.
     source: int | None
     ttft_s: float
-    prefill_s: float  # This is the part of the predicted TTFT that is spent on the prefill itself.
+    prefill_s: float  # `prefill_s` is the predicted compute time, without queueing or KV transfer.
     # `copied_blocks` is the number of blocks to copy from another instance before the prefill.
     copied_blocks: int = 0
 
@@ -87,9 +88,9 @@ def expect(
 ) -> list[Route]:
     """Predicts the cache hits and TTFT of the prompt on each candidate instance.
 
-    The kvcache_centric policy lets an instance copy a cached prefix from a peer, which spreads
-    popular prefixes. It copies if the peer's prefix length exceeds `balancing_threshold` times the
-    local prefix length.
+    Under the kvcache_centric policy, an instance may first copy a longer cached prefix from a peer.
+    Popular prefixes spread that way. With a `balancing_threshold` of 2, the peer's prefix must be
+    over twice as long as the local one.
     """
     if router == "kvcache_centric":
         return _kvcache_centric(prompt, candidates, cost, balancing_threshold)
@@ -99,7 +100,7 @@ def expect(
 def _local(
     prompt: Prompt, candidates: Sequence[Candidate], cost: CostModel, instance: int
 ) -> Route:
-    """Returns the route on which an instance uses only its own cached blocks."""
+    """Predicts the TTFT on `instance` if it uses only its own cached blocks."""
     candidate = candidates[instance]
     prefill_s = prompt.prefill(cost, candidate.own_blocks)
     return Route(instance, candidate.own_blocks, None, candidate.queue_s + prefill_s, prefill_s)

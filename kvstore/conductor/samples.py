@@ -49,9 +49,10 @@ class _Cell:
 
 
 def read_samples(file: Path, columns: Sequence[str]) -> npt.NDArray[np.float64]:
-    """Returns one row per sample with the given `columns`, of which the last must be the seconds.
+    """Reads timing samples from a CSV file, and returns an array with one row per sample.
 
-    Other columns are ignored. Raises InvalidArgument with the line, the column and the cause.
+    Only the named `columns` are read. The last of them must hold the measured time in seconds. A
+    bad cell raises InvalidArgument, whose message gives the line, the column and the cause.
     """
     # Decoding errors are tolerated, because a title above the header may be in any encoding.
     lines = read_text(file, errors="replace").split("\n")
@@ -86,7 +87,10 @@ def _first_row(lines: list[str], separator: str) -> list[str]:
 
 
 def _names(lines: list[str], index: int, separator: str) -> list[str]:
-    """Parses line `index` as a header, which may start with `#` or have quoted line breaks."""
+    """Returns the column names of the CSV header that starts at line `index`.
+
+    A leading `#` is ignored. A name in quotes may span several lines.
+    """
     text = [lines[index].lstrip("#\ufeff "), *lines[index + 1 : index + 4]]
     names = [plain_name(cell) for cell in _first_row(text, separator)]
     while names and not names[-1]:
@@ -177,7 +181,7 @@ def _check_split_seconds(seconds: list[_Cell], lines: list[str]) -> None:
 
 
 def _readings(text: str) -> list[str]:
-    """Returns the decimal marks ("." or ",") with which `text` parses as a number."""
+    """Tries to parse `text` with "." and with "," as the decimal mark. Returns those that work."""
     return [mark for mark, form in _NUMBERS.items() if form.fullmatch(text)]
 
 
@@ -187,7 +191,7 @@ def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
         for cell in row:
             if len(readings := _readings(cell.text)) == 1:
                 proofs.setdefault(readings[0], cell)
-        # A time such as 1,250 must mean 1.25 s, because no real sample takes over 1000 s.
+        # No sample takes 1000 s, so the comma in a time such as "1,250" must be a decimal comma.
         if _EITHER_WAY.fullmatch(row[-1].text):
             proofs.setdefault(row[-1].text[-4], row[-1])
     if len(proofs) > 1:
@@ -199,7 +203,7 @@ def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
     mark = next(iter(proofs), "." if separator == "," else "")
     for cell in (cell for row in rows for cell in row[:-1] if _EITHER_WAY.fullmatch(cell.text)):
         whole, fraction = cell.text[:-4], cell.text[-3:]
-        # Reject a count such as 1.024, because the user probably meant 1024.
+        # A count such as "1.024" could mean either 1024 or about 1, so ask the user to rewrite it.
         if not mark or (cell.text[-4] == mark and fraction != "000"):
             raise cell.refuse(
                 f"{cell.text} is ambiguous; write {whole}{fraction} or "

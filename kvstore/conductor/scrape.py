@@ -32,19 +32,14 @@ SHARDS_MAX: Final = 1024
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Describes where an engine stores its blocks, and how their keys are computed.
-
-    - `namespace` is the id of the engine's namespace.
-    - `node` is the address of the engine's node. If it is empty, any node on `host` counts.
-    - `groups` has (number, block tokens, shards) for each KV group, with the primary group first.
-      It is empty if the engine has one ordinary group.
-    - `other_splits` has the namespaces of other pipeline-parallel layouts that the engine can load.
-    """
+    """Describes where an engine stores its blocks, and how their keys are computed."""
 
     namespace: bytes
-    node: str
-    host: str
-    groups: tuple[tuple[int, int, int], ...]
+    node: str  # `node` is the address of the engine's local store node.
+    host: str  # If `node` is empty, every store node on `host` counts as local to the engine.
+    # `groups` lists the KV cache groups as (index, block size, TP shards), with the main one first.
+    groups: tuple[tuple[int, int, int], ...]  # An ordinary model with one group leaves this empty.
+    # The engine can also load KV from these namespaces, which use other pipeline-parallel layouts.
     other_splits: tuple[bytes, ...] = ()
 
     @property
@@ -60,7 +55,7 @@ class EngineMetrics:
     running: int = 0
     waiting: int = 0
     identity: Identity | None = None
-    generated: float | None = None  # The engine has generated this many tokens since it started.
+    generated: float | None = None  # `generated` counts the output tokens since the engine started.
     # `started_s` is the start time of the engine's process, according to the engine's own clock.
     started_s: float | None = None
     asleep: bool = False

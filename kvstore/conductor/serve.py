@@ -51,7 +51,7 @@ STALLED_S: Final = 60.0  # A client that accepts no data for this long is discon
 CONNECT_S: Final = 5.0
 # Engines close idle connections after 5 s, so the proxy stops reusing them before that.
 KEPT_S: Final = 2.0
-# The map from response id to engine keeps at most this many entries.
+# The proxy remembers which engine stores each /v1/responses result, for at most this many results.
 REMEMBERED_RESPONSES: Final = 1 << 16
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -178,7 +178,7 @@ class Proxy:
         try:
             try:
                 context = await self._read(request, text, on_first_bytes)
-            except (ValueError, RecursionError) as error:  # ValueError includes InvalidArgument.
+            except (ValueError, RecursionError) as error:  # This also catches InvalidArgument.
                 return error_answer(400, f"invalid request body: {error}")
             return await self._dispatcher.serve(context)
         except asyncio.CancelledError:  # The client disconnected, or the proxy is shutting down.
@@ -239,7 +239,7 @@ class Proxy:
         pages = [page for page in pages if page.status == 200]
         lists = [read_models(page.body) for page in pages]
         if not any(each is not None for each in lists):
-            # No engine listed its models, so forward the request to show the client the error.
+            # No engine listed its models, so forward the request and let the client see the error.
             return await self._pass_on(request)
         cards = {name: card for each in lists for name, card in (each or {}).items()}
         joined = {"object": "list", "data": list(cards.values())}

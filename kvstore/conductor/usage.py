@@ -14,7 +14,7 @@ from typing import Any, Final
 
 # OpenAI's routes report cached tokens inside these fields of `usage`.
 _DETAILS: Final = ("prompt_tokens_details", "input_tokens_details")
-# In /v1/messages usage, the prompt length is the sum of these two fields and `input_tokens`.
+# A /v1/messages response splits its prompt length into `input_tokens` and these two cache counts.
 _CACHE_SHARES: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
 # This field of `kv_transfer_params` overrides the cached token count that vLLM reports in `usage`.
 REMOTE_CACHED: Final = "remote_prefill_cached_tokens"
@@ -31,10 +31,11 @@ def usage_of(answer: Any) -> Usage | None:
 
 
 def counts_first_choice(body: dict[str, Any]) -> bool:
-    """Returns whether vLLM takes this request's cached token count from its first completion.
+    """Returns whether vLLM will report an accurate number of cached tokens for this request.
 
-    Only that count is accurate. With n > 1, later completions reuse the first one's KV, so they
-    report too many cache hits.
+    With n > 1, later completions reuse the first one's KV, which inflates their cache hits. A
+    streamed response has the first completion's count, which is accurate. A non-streamed response
+    has the last completion's count.
     """
     return bool(body.get("stream")) or body.get("n") in (None, 1)
 

@@ -11,21 +11,19 @@ from typing import Final
 
 SMALL, LARGE = (520, 190), (680, 300)
 LEFT, RIGHT, TOP, BOTTOM = 72, 34, 14, 24
-LEGEND = 24  # The legend row is this many pixels high.
+LEGEND = 24  # `LEGEND` is the height of the legend row, in pixels.
 COLORS: Final = ("#1f6feb", "#c2570c", "#2ca02c", "#9467bd", "#d62728", "#8c564b")
 Point = tuple[float, float]
 
 
 @dataclass(frozen=True, slots=True)
 class Axis:
-    """A chart axis that spans from its first tick to its last. With `bars`, each tick is the center
-    of a group of bars.
-    """
+    """A chart axis that spans from its first tick to its last."""
 
     ticks: Sequence[float]
     label: Callable[[float], str]
     logarithmic: bool = False
-    bars: bool = False
+    bars: bool = False  # `bars` makes a bar chart, with one group of bars centered on each tick.
 
     def share(self, value: float) -> float:
         """Returns the position of `value` along the axis, from 0 to 1."""
@@ -64,9 +62,8 @@ def chart(
 ) -> str:
     """Returns an SVG chart of the series.
 
-    `marks` adds labelled vertical lines, and `names` are the legend entries. A curve is interrupted
-    where x jumps by more than `gap`. `references[i]` is a baseline for series i, and is drawn pale
-    or dashed in the same color.
+    `marks` adds labelled vertical lines, and `names` are the legend entries. `references` gives
+    each series a baseline to compare it with.
     """
     (width, height), top = size, TOP + (LEGEND if names else 0)
     span, floor = width - LEFT - RIGHT, height - BOTTOM
@@ -81,6 +78,7 @@ def chart(
         steps, last = list[str](), -math.inf
         for at, value in points:
             place = f"{across(at)},{down(value)}"
+            # Two points are joined by a line only if their x values are at most `gap` apart.
             steps.append(f"L{place}" if steps and at - last <= gap else f"M{place}h0")
             last = at
         style = f'fill="none" stroke="{color}" stroke-width="2" stroke-linecap="round"'
@@ -118,6 +116,7 @@ def chart(
         if names:
             name = text(round(LEFT + number * span / len(names)), TOP + 14, "start", names[number])
             parts.append(f'<g fill="{color}">{name}</g>')
+        # A baseline has the same color as its series, but is drawn pale or dashed.
         for pale, each in ((True, references[number] if references else ()), (False, points)):
             if each:
                 parts.append(bars(each, color, pale, number) if x.bars else line(each, color, pale))

@@ -142,17 +142,13 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class MasterStatus:
-    """The status of one master of a cluster.
-
-    `version` is empty if unknown. The `behind` flag is set if another master sees more nodes. The
-    `state_up` flag is set if this master can access etcd or its state file.
-    """
+    """The status of one master of a cluster."""
 
     address: str
-    version: str = ""
+    version: str = ""  # `version` is empty if the master's version is unknown.
     role: str = "silent"  # The role is "leader", "standby" or "silent".
-    behind: bool = False
-    state_up: bool = True
+    behind: bool = False  # `behind` is True if this master sees fewer nodes than another master.
+    state_up: bool = True  # `state_up` is True if this master can access etcd or its state file.
 
 
 def problem(cause: str, subject: str = "", detail: str = "") -> Problem:
@@ -254,7 +250,10 @@ def headline(problems: Sequence[Problem]) -> str:
 
 
 def by_cause(problems: Sequence[Problem]) -> Iterator[tuple[str, Problem]]:
-    """Groups sorted health problems by cause, and yields (summary, first problem) per group."""
+    """Summarises health problems in one sentence per cause, such as one for all slow nodes.
+
+    Yields each sentence with the first problem that it covers. `problems` must be sorted by cause.
+    """
     for _, group in groupby(problems, lambda each: each.cause):
         same = list(group)
         names = [

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime, timezone
 from typing import Final, TextIO
 
-# At most this many routine session events are logged in each SESSION_PERIOD_S.
+# Lines about clients connecting and disconnecting are limited to this many per SESSION_PERIOD_S.
 SESSION_LINES_MAX: Final = 20
 SESSION_PERIOD_S: Final = 600.0
 
@@ -24,7 +24,7 @@ class Log:
         self._session_lines = 0
 
     def write_events(self, events: Iterable[tuple[str, str, Mapping[str, object]]]) -> None:
-        """Logs a server's events, with a rate limit on routine session events.
+        """Logs a server's events. Routine events such as "session opened" are rate-limited.
 
         Call this regularly even if there are no events, so that the count of suppressed events gets
         logged. Call it from one thread only.
@@ -45,7 +45,7 @@ class Log:
         if self._as_json:
             seconds = round(time.monotonic() - self._start_s, 3)
             head = {"seconds": seconds, "level": level, "event": event, "time": now}
-            # `head` appears twice, so that its keys start the line and its values take precedence.
+            # The second `**head` keeps `fields` from overwriting standard keys such as "level".
             line = json.dumps({**head, **fields, **head}, default=str)
         else:
             pairs = "".join(f" {name}={_logfmt(str(value))}" for name, value in fields.items())

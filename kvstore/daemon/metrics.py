@@ -30,7 +30,7 @@ from kvstore.daemon.log import Log
 from kvstore.demand import TIERS, Demand
 from kvstore.errors import CannotListen
 
-# Each metric name matches a field of `Usage` or a key of `Server.counts()`.
+# Most of these metrics are read by name from `Usage` or `Server.counts()`.
 NODE_GAUGES: Final = {
     "pool_bytes": "Size of the DRAM pool",
     "capacity_bytes": "Bytes of the pool that are populated so far",
@@ -136,8 +136,8 @@ def node_figures(
 ) -> Iterator[Metric]:
     """Yields a node's metrics.
 
-    `state` is the result of `Server.pool_state()`, and supplies the DRAM pool gauges. A node
-    without a master omits those gauges.
+    `state` comes from `Server.pool_state()`, and adds metrics such as the node's free space. Those
+    extra metrics exist only on a node that belongs to a cluster.
     """
     wear = values["ssd_daily_bytes"] / max(1, values["ssd_capacity_bytes"])
     for name, words in NODE_GAUGES.items():
@@ -220,8 +220,8 @@ def conductor_figures(
 ) -> Iterator[Metric]:
     """Yields the conductor's metrics.
 
-    `counts` has the requests by outcome, and `tokens` the total and cached prompt tokens. `engines`
-    maps each engine's URL to its values for ENGINE_GAUGES and ENGINE_COUNTERS.
+    `counts` has the number of requests per outcome. `tokens` has the numbers of total and cached
+    prompt tokens. `engines` maps each engine's URL to that engine's metric values.
     """
     for name, value in counts.items():
         words = CONDUCTOR_COUNTERS[name]
@@ -263,7 +263,7 @@ def daemon_figures(
 
 
 def master_link_figures(masters_up: int) -> Iterator[Metric]:
-    """Yields the metrics that show how many masters acknowledge a node's reports."""
+    """Yields the metrics that show how many masters are answering this node."""
     yield GaugeMetricFamily(
         "kvstore_node_master_up", "1: a master answers its reports", min(masters_up, 1)
     )
@@ -407,15 +407,11 @@ class _Figures(Collector):
 
 @dataclass(frozen=True, slots=True)
 class Private:
-    """Holds the callbacks for HTTP content that needs authorization because it shows tenant names.
-
-    The `read` callback returns the per-tenant metrics. The `page` callback renders the status page,
-    with or without tenant names.
-    """
+    """Holds the callbacks for the HTTP pages with tenant names. These pages need authorization."""
 
     allows: Callable[[str], bool]  # This callback checks a request's Authorization header.
-    read: Callable[[], Iterable[Metric]]
-    page: Callable[[bool], str]
+    read: Callable[[], Iterable[Metric]]  # `read` returns the per-tenant metrics.
+    page: Callable[[bool], str]  # `page` renders the status page, with tenant names if passed True.
 
 
 def _as_bearer(header: str) -> str:
@@ -465,8 +461,8 @@ def _with_probes(metrics: Callable[..., Any], unready: Callable[[], str]) -> Cal
 
 
 def _with_token_warning(inner: Callable[..., Any], log: Log) -> Callable[..., Any]:
-    """Wraps a WSGI app to warn once per remote host that sends a token, since the metrics port has
-    no TLS.
+    """Wraps a WSGI app to log a warning when a remote host sends an access token. The metrics port
+    has no TLS, so the token travels unencrypted. Each host is logged once.
     """
     warned: set[str] = set()
 
