@@ -31,7 +31,7 @@ def follow_notices() -> None:
 
 def _follow() -> None:
     while True:
-        # Poll instead of blocking in C++, which is unsafe for a daemon thread when Python exits.
+        # A daemon thread must not be blocked in C++ when Python exits, so this thread polls.
         time.sleep(POLL_S)
         log_notices()
 

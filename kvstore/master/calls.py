@@ -59,7 +59,7 @@ class Calls:
             return json.dumps({"error": "this is no request that the master knows"})
 
     async def clear(self, namespace: bytes, *, least_version: int) -> int:
-        """Stores a namespace's next version for a client's `clear`. Returns it, or 0 on failure."""
+        """Clears a namespace by raising its version. Returns the new version, or 0 on failure."""
         try:
             return await self._leadership.clear(namespace, least_version)
         except KvstoreError as error:
@@ -103,16 +103,16 @@ class Calls:
         return quota
 
     async def _revoke(self, tenant: str) -> dict[str, Any]:
-        """Revokes a tenant's token and waits for the nodes to confirm. In the reply, "behind" maps
-        each node that has not confirmed to the reason.
+        """Revokes a tenant's token and waits for the nodes to confirm. The reply's "behind" field
+        says which nodes have not confirmed, and why.
         """
         generation = await self._leadership.revoke(tenant)
         self._log.write("info", "token revoked", {"tenant": tenant, "generation": generation})
         changes, _ = self._master.revocations()
 
         def behind() -> list[tuple[Node, bool]]:
-            """Returns the nodes that have not confirmed the token revocation. Each has a flag that
-            is False if the node is too old to support revocations.
+            """Returns a (node, able) pair for each node that has not confirmed the token
+            revocation. `able` is False if the node's release cannot revoke tokens.
             """
             return [
                 (node, node.revocations_seen is not None)

@@ -24,16 +24,18 @@ class Node:
     number: int  # The master never reuses a node's number for another process.
     epoch: int
     address: str  # Clients connect to the node at this address.
-    host: str  # A block's replicas are placed on different hosts.
+    host: str  # A block's replicas are placed on different hosts if possible.
     capacity_bytes: int
     used_bytes: int
     blocks: int
     reported_s: float  # `reported_s` is the monotonic time of the node's last report.
     suspect: bool
     slow: bool  # A node is marked slow if clients have recently avoided it.
-    # This is the node's version of the revoked-token list, or None if the node is too old.
+    # `revocations_seen` says which version of the list of revoked tokens the node has applied.
+    # `revocations_seen` is None for nodes before release 0.3, which cannot revoke tokens.
     revocations_seen: int | None
-    state: dict[str, Any]  # This dict has the fields above, plus those of `Server.pool_state`.
+    # `state` has all the node's fields from the C++ master, including its pool statistics.
+    state: dict[str, Any]
 
 
 def members(master: _core.Master) -> list[Node]:

@@ -42,9 +42,9 @@ from kvstore.daemon.health import MasterStatus
 from kvstore.master.etcd_client import EtcdClient
 from kvstore.master.state import VERSION_MAX, Quota, StateFull, StateUnavailable, Synced
 
-# These batch limits keep a transaction below etcd's maximum of 128 operations and 1.5 MiB.
-# A batch can exceed WRITE_BYTES by one value, which is at most 0.5 MiB.
+# etcd allows 128 operations per transaction, so a long list of writes is sent in batches.
 WRITES_MAX: Final = 100
+# The last value may overshoot WRITE_BYTES by 0.5 MiB, which is still within etcd's 1.5 MiB limit.
 WRITE_BYTES: Final = 256 << 10
 
 
@@ -56,21 +56,21 @@ class EtcdState:
         self._prefix, self._name = prefix.rstrip("/") + "/", name
         self._lease = ""
         self._revision = 0
-        # Remember etcd's write counter as (create_revision, version), to detect data loss.
+        # `_writes` is the (create_revision, version) of etcd's "writes" key at the last sync.
         self._writes = (0, 0)
         self._restores = 0
         self._membership: dict[str, bytes] = {}
-        # etcd has applied at least this many membership writes, so a lower count means data loss.
+        # We count the membership writes. If etcd's own count is ever lower, etcd has lost data.
         self._membership_writes = 0
-        # These flags make the next sync report that etcd has lost data.
+        # `_rewound` and `_older` record that etcd has lost data, until `sync` reports the loss.
         self._rewound = self._older = False
         self._refusal = ""  # If etcd is full and rejects a write, `_refusal` has the error.
-        # This is the (etcd lease, node count) pair that this master last wrote to etcd.
+        # `_published` is the (lease, node count) last written to etcd, to avoid repeated writes.
         self._published = ("", 0)
-        # `_level_ns` is the last time at which no other master reached more nodes than this one.
+        # `_level_ns` is when this master last saw at least as many nodes as every other master.
         self._level_ns = time.monotonic_ns()
         self._address, self._strike_off_s = "", 0.0
-        # This is the record that this master last wrote to its about/ADDRESS key in etcd.
+        # `_introduced` is what this master last wrote to etcd about itself, such as its release.
         self._introduced: dict[str, Any] = {}
         self._silent_since_s: dict[str, float] = {}
 
@@ -116,11 +116,11 @@ class EtcdState:
         if not self._take_membership(*membership):
             self._revision, self._rewound = 0, True
             return self._sync(nodes)
-        # Create the write counter, which detects data loss, if etcd does not have it yet.
+        # The masters need the "writes" key to detect data loss in etcd, so create it if missing.
         if not writes:
             with self._unless_full():
                 self._post("kv/txn", {"success": [self._count_write()]})
-        # A full etcd rejects updates, so ignore the other masters' node counts as stale.
+        # While etcd is out of space, masters cannot update their node counts, so ignore the counts.
         if self._refusal or all(int(_value_in(kv)) <= nodes for kv in masters):
             self._level_ns = began
         behind = began - self._level_ns > int(_core.timing_s("etcd_behind") * 1e9)
@@ -167,7 +167,9 @@ class EtcdState:
             self._published = (self._lease, nodes)
 
     def _list_masters(self, leader: Any, masters: Any, about: Any) -> tuple[MasterStatus, ...]:
-        """Returns the status of the other masters, and updates the about/ keys in etcd."""
+        """Returns the status of the other masters. Also updates etcd's list of masters, by writing
+        this master's entry and deleting obsolete entries.
+        """
         heard = {self._name_in(kv, "masters"): int(_value_in(kv)) for kv in masters}
         records = {self._name_in(kv, "about"): json.loads(_value_in(kv)) for kv in about}
         own = records.pop(self._address, {"lease": ""})["lease"]
@@ -185,7 +187,7 @@ class EtcdState:
             role = "leader" if leader and leader[0].get("lease") == lease else "standby"
             behind = not self._refusal and heard[lease] < max(heard.values())
             others.append(MasterStatus(address, version, role, behind))
-        # Stop listing a dead master as missing once a new master has taken its place.
+        # Stop reporting a dead master once the cluster is back to its earlier number of masters.
         saw = {at: of.get("masters", 0) for at, of in records.items() if of["lease"] not in heard}
         silent = sorted(saw, key=lambda at: (-saw[at], at))
         missed = silent[: max([running, *saw.values()]) - running]
@@ -200,11 +202,12 @@ class EtcdState:
                 self._post("kv/deleterange", {"key": self._key(f"about/{address}")})
 
     def _take_membership(self, listed: Any, changed: Any, writes: Any) -> bool:
-        """Updates the cached node records from an etcd read. Returns False if etcd has lost writes
-        to those records.
+        """Updates this master's copy of the cluster membership with what was read from etcd.
+        Returns False if etcd has lost membership data, in which case the caller must reread it all.
 
-        The records have their own write counter, because a master may write them before it notices
-        that etcd was restored from a backup.
+        Masters detect a restore from backup by a drop in etcd's count of writes. A master may write
+        membership data before it notices the restore, which could hide that drop. Membership writes
+        are therefore counted separately.
         """
         count = int(writes[0]["version"]) if writes else 0
         rewound, self._membership_writes = count < self._membership_writes, count
@@ -218,8 +221,9 @@ class EtcdState:
     def _notice_restore(self, revision: int, writes: Any, restores: int) -> bool:
         """Returns whether etcd was restored from a backup or recreated since the last sync.
 
-        Write counters are compared as well as etcd's revision, because the revision may not fall: a
-        restore can bump it, and other applications may write too. For example:
+        etcd's revision does not always drop after a restore. The restore can bump it, and so can
+        other applications' writes. The masters therefore keep two counters of their own in etcd:
+        how often they have written, and how many restores they have noticed. For example:
 
         1. Masters A and B have both seen restores=0 and writes=9.
         2. etcd is restored from a backup with writes=5.
@@ -229,7 +233,7 @@ class EtcdState:
         """
         created, count = self._writes
         now = (int(writes[0]["create_revision"]), int(writes[0]["version"])) if writes else (0, 0)
-        # If the write counter has decreased, etcd was restored from a backup.
+        # The masters only increase these counters, so a drop means that etcd has lost data.
         older = (restores, now[1]) < (self._restores, count)
         if older:
             restores = self._restores + 1
@@ -264,12 +268,12 @@ class EtcdState:
         self._raise(f"versions/{namespace.hex()}", version)
 
     def put_generation(self, tenant: str, generation: int) -> None:
-        """Stores a tenant's token generation in etcd, unless a higher one is already stored."""
+        """Stores how often a tenant's token has been revoked. The stored count never decreases."""
         self._raise(f"revocations/{tenant}", generation)
 
     def _raise(self, name: str, number: int) -> None:
         line = {"key": self._key(name), "value": _encoded(f"{number:010}")}
-        # etcd's comparisons fail on a missing key, so test "is higher" and write if that fails.
+        # Skip the write if etcd has a higher number. A test for "lower" would fail for a new key.
         higher = {**line, "target": "VALUE", "result": "GREATER"}
         writes = [{"request_put": line}, self._count_write()]
         self._post("kv/txn", {"compare": [higher], "failure": writes})

@@ -86,8 +86,8 @@ class EtcdClient:
             user.read_password()
 
     def post(self, path: str, request: dict[str, Any]) -> Any:
-        """Sends a request to etcd and returns the reply, starting with the endpoint that last
-        worked. Raises StateUnavailable if all endpoints fail, and StateFull if etcd is full.
+        """Sends a request to etcd and returns the reply. The endpoint that last worked is tried
+        first. Raises StateUnavailable if all endpoints fail, and StateFull if etcd is full.
         """
         reasons = []
         for _ in self._clients:
@@ -97,15 +97,15 @@ class EtcdClient:
             except self._failures as error:
                 if _reason(error) == FULL:
                     raise StateFull(FULL) from None
-                # Log in again, as etcd can hang on our auth token after a restore from backup.
+                # Drop the auth token, because an etcd restored from a backup can hang on it.
                 client.session.headers.pop("Authorization", None)
                 reasons.append(f"{client.base_url}: {_reason(error)}")
                 self._clients = [*self._clients[1:], client]
         raise StateUnavailable("; ".join(sorted(reasons)))
 
     def _post_as_user(self, client: Any, path: str, request: dict[str, Any]) -> Any:
-        """Sends a request, and logs in and retries if etcd demands it. Logging in on demand lets
-        operators enable authentication while the master runs.
+        """Sends a request. If etcd asks for a login, logs in and sends the request again. Operators
+        can therefore enable authentication while the master runs.
         """
         try:
             return _post(client, path, request)

@@ -21,9 +21,9 @@ from kvstore.daemon.health import (
 )
 from kvstore.master.leadership import Leadership
 
-# Health checks report a lost node for this long after its membership has expired.
+# After a dead node is dropped from the cluster, the health report warns about it for LOST_S.
 LOST_S: Final = 3600.0
-# Masters' timers differ slightly, so a node counts as timed out at this fraction of the timeout.
+# The leader may time a node out slightly before this master would, so allow a 10% margin.
 _NEARLY: Final = 0.9
 
 
@@ -35,12 +35,14 @@ class Losses:
     def __init__(self, strike_off_s: float) -> None:
         self._strike_off_s = strike_off_s
         self._joined_s: dict[str, float] = {}
-        # Both dicts map a node's address to (time of its last report, cluster size at that time).
+        # `_silent` and `_lost` map a node's address to (last report time, cluster size then).
         self._silent: dict[str, tuple[float, int]] = {}
         self._lost: dict[str, tuple[float, int]] = {}
 
     def count(self, nodes: list[dict[str, Any]], now: float) -> int:
-        """Takes the current member list and returns the number of lost nodes."""
+        """Returns how many nodes have timed out of the cluster and have not been replaced. `nodes`
+        lists the current members.
+        """
         heard = {of["address"]: of["reported_s"] for of in nodes}
         up = {of["address"] for of in nodes if not (of["suspect"] or of["absent"])}
         joined = self._joined_s = {at: self._joined_s.get(at, heard[at]) for at in heard}

@@ -33,7 +33,7 @@ class Leadership:
         self._thread = ThreadPoolExecutor(1, "kvstore-state")
         self._changing = asyncio.Lock()
         self._stored: dict[bytes, int] = {}
-        # `_generations` has each tenant's token generation as last read from storage.
+        # `_generations` says how often each tenant's token was revoked, as last read from storage.
         self._generations: dict[str, int] = {}
         # Quotas that etcd has lost are kept here until they have been written back.
         self._lost_quotas: dict[str, Quota] = {}
@@ -43,7 +43,7 @@ class Leadership:
         self.trouble = ""  # `trouble` has the last sync's error, or is empty after a success.
         self.synced = state is None  # `synced` stays true once the first sync has succeeded.
         self.leader = ""  # `leader` has the leader's host and address as of the last sync.
-        self.behind = False  # A master is behind if another one hears from more nodes.
+        self.behind = False  # `behind` means that another master sees more nodes than this one.
         # The list of other masters is empty while etcd is unreachable.
         self.other_masters: tuple[MasterStatus, ...] = ()
         if state is None:
@@ -102,7 +102,7 @@ class Leadership:
                 raise InvalidArgument("the namespace has no versions left")
             if state is not None:
                 await self._wait_for(state.put_version, namespace, version)
-                # Sync again, because a node may have rejoined without learning of the clear.
+                # Reread the node list, since a node that just rejoined may have missed this clear.
                 await self._sync(state)
             self._master.raise_version(namespace, version)
         return version
@@ -123,8 +123,8 @@ class Leadership:
         return quota
 
     async def revoke(self, tenant: str) -> int:
-        """Revokes a tenant's token by incrementing its generation. Returns the new generation once
-        it is stored. Raises StateUnavailable and InvalidArgument.
+        """Revokes a tenant's token, and stores the revocation. Returns how many times the token has
+        now been revoked. Raises StateUnavailable and InvalidArgument.
         """
         state = self._state_for("revocations")
         self._check_available()
@@ -155,14 +155,15 @@ class Leadership:
             raise StateUnavailable(self.trouble)
 
     async def _sync(self, state: State) -> None:
-        """Syncs with the state store once, shielded from cancellation. Each sync reads only what
-        has changed since the previous one, so cancelling it midway would lose changes for good.
+        """Syncs with etcd or the state file once. The sync finishes even if the caller is
+        cancelled. Each new namespace version is read from etcd only once, so an interrupted sync
+        could miss it for good.
         """
         await asyncio.shield(self._write_and_read(state))
 
     async def _write_and_read(self, state: State) -> None:
-        """Writes pending membership changes, then reads the state. The read happens even if the
-        write fails, so that the master keeps its leadership.
+        """Writes pending membership changes to storage, then reads the stored state. Reading also
+        renews this master's leadership, so the read happens even if the write fails.
         """
         ticket, writes = self._master.take_membership_writes()
         try:
@@ -267,11 +268,10 @@ async def _readable(descriptor: int, timeout_s: float) -> None:
 
 
 def _lost_quotas(known: dict[str, Quota], synced: Synced) -> dict[str, Quota]:
-    """Returns the quotas to write back after etcd has lost data. `known` is this master's copy.
-
-    If another master has written to etcd since the loss, only the missing quotas are returned, so
-    that newer values are not overwritten.
+    """Returns the quotas to write back after etcd has lost data. `known` has the quotas that this
+    master remembers.
     """
+    # Another master may have repaired etcd already, so add only the quotas that are missing.
     if not synced.older:
         return {name: quota for name, quota in known.items() if name not in synced.quotas}
     wanted = dict.fromkeys(synced.quotas, Quota()) | known

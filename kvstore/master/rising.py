@@ -12,11 +12,13 @@ from typing import Any
 
 
 class RisingCounters:
-    """Hides decreases of Prometheus counters. A series missing from a scrape is forgotten."""
+    """Keeps exported counters from decreasing, because Prometheus treats a decrease as a reset. If
+    a series is missing from a scrape, its history is forgotten.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        # Keep each series' previous (raw, exported) values, so that a decrease can be detected.
+        # `_last` maps each counter to (real value, value shown to Prometheus) at the last scrape.
         self._last: dict[tuple[str, ...], tuple[float, float]] = {}
 
     def adjust(self, families: Iterable[Any]) -> list[Any]:

@@ -52,22 +52,23 @@ class Quota:
 class Synced:
     """The result of reading the persistent state. Times are nanoseconds on the monotonic clock."""
 
-    # Unless the `whole` flag is set, this may omit namespaces whose version has not changed.
+    # `versions` has at least the namespaces whose version has changed since the last sync.
     versions: dict[bytes, int]
     quotas: dict[str, Quota]
-    generations: dict[str, int]  # Only tenants whose token was revoked have a generation.
+    # `generations` says how often each tenant's token was revoked. Counts of 0 are left out.
+    generations: dict[str, int]
     term: int = 0
     leads_until: int = FOR_EVER
     # `holds_until` is the time after which the namespace versions in `versions` may be stale.
     holds_until: int = FOR_EVER
     whole: bool = True  # If `whole` is set, `versions` contains every stored namespace version.
     rewound: bool = False  # `rewound` means that etcd has lost data since the last sync.
-    # If set, etcd has older data than this master, so this master must write its quotas back.
+    # `older` means that etcd was rolled back, so this master must write its own quotas to etcd.
     older: bool = False
-    behind: bool = False  # A master is behind if another one hears from more nodes.
-    # `roster` contains all stored membership records, including unchanged ones.
+    behind: bool = False  # `behind` means that another master keeps seeing more nodes than we do.
+    # `roster` is the cluster's whole stored membership, not just the changes since the last sync.
     roster: dict[str, bytes] = field(default_factory=dict)
-    leader: str = ""  # `leader` has the leader's host and address as stored in etcd.
+    leader: str = ""  # `leader` is the host name and address of the leading master.
     refusal: str = ""  # If etcd rejected a write during this sync, `refusal` has the error.
     other_masters: tuple[MasterStatus, ...] = ()
 
@@ -87,19 +88,20 @@ class State(Protocol):
         """Stores a tenant's quota, or deletes it if it sets no limit."""
 
     def put_generation(self, tenant: str, generation: int) -> None:
-        """Stores a tenant's token generation, which revokes all earlier tokens. The stored
-        generation never decreases.
+        """Stores `generation`, the number of times that a tenant's token has been revoked. Tokens
+        made with a lower number become invalid. The stored number never decreases.
         """
 
     def put_membership(self, writes: dict[str, bytes | None]) -> None:
-        """Writes membership records in the given order. A value of None deletes the record."""
+        """Stores changes to the cluster's membership, in order. A value of None deletes its key."""
 
     def close(self) -> None:
         """Gives up the leadership, so that another master can take over."""
 
 
 class FileState:
-    """Implements `State` on a JSON file, which is created if missing. Raises InvalidArgument.
+    """Keeps a master's state in a JSON file, which is created if missing. Raises InvalidArgument if
+    the file is unusable.
 
     While this object lives, it locks PATH.lock, so that two masters cannot overwrite each other's
     changes. The state file itself cannot be locked, because each write replaces it.
@@ -173,12 +175,12 @@ class FileState:
         self._write(replace(self._state, quotas=bounded))
 
     def put_generation(self, tenant: str, generation: int) -> None:
-        """Writes a tenant's token generation to the file if it is higher than the stored one."""
+        """Stores how often a tenant's token has been revoked. The stored count never decreases."""
         if generation > (generations := self._state.generations).get(tenant, 0):
             self._write(replace(self._state, generations={**generations, tenant: generation}))
 
     def put_membership(self, writes: dict[str, bytes | None]) -> None:
-        """Writes membership records to the file. A value of None deletes the record."""
+        """Stores changes to the cluster's membership. A value of None deletes its key."""
         merged = {**self._state.roster, **writes}
         roster = {key: value for key, value in merged.items() if value is not None}
         self._write(replace(self._state, roster=roster))

@@ -60,9 +60,7 @@ article td:first-child { white-space: nowrap; text-align: right; vertical-align:
 
 
 class Sample(NamedTuple):
-    """A snapshot of the cluster's counters for the status page's charts. `age_s` is the age at
-    which unused blocks are evicted, taken as the minimum over all full nodes.
-    """
+    """A snapshot of the cluster's counters for the status page's charts."""
 
     time_s: float
     tokens: float
@@ -70,8 +68,9 @@ class Sample(NamedTuple):
     prompt_tokens: Mapping[str, int]  # The keys are "engine", "store" and "computed".
     read_bytes: float
     put_bytes: float
+    # `age_s` is how long an unused block survives on the full node that evicts soonest.
     age_s: float | None
-    matches: Sequence[int]  # Each entry counts the prefix matches in one latency bucket.
+    matches: Sequence[int]  # `matches` is a histogram of the latency of prefix lookups.
 
 
 class History:
@@ -309,8 +308,8 @@ def _charts(samples: deque[Sample]) -> str:
     def figure(
         title: str, scale: Axis | int, label: Callable[[float], str], **series: list[Point]
     ) -> str:
-        """Renders one chart, with each series' latest value in the caption. `scale` is either a
-        fixed y axis, or the base (2 or 10) for rounding an automatic axis.
+        """Renders one chart, with the latest values in its caption. `scale` is the y axis. To fit
+        the axis to the data instead, pass 2 for round binary labels or 10 for round decimal ones.
         """
         if not any(series.values()):
             return f"<figure><figcaption>{title}: none so far</figcaption></figure>"
@@ -326,11 +325,12 @@ def _charts(samples: deque[Sample]) -> str:
         caption = f"{title}: {latest}" if latest else title
         return f"<figure><figcaption>{caption}</figcaption>{picture}</figure>"
 
+    # The token counters can drop, for example when a master exits. Keep the hit ratio in [0, 1].
     ratios = [
         (at, min(1, max(0, b.saved_tokens - a.saved_tokens) / (b.tokens - a.tokens)))
         for at, a, b in steps
         if b.tokens > a.tokens
-    ]  # Clamp the ratio to [0, 1], because the counters can decrease, as when a master exits.
+    ]
     ages = [(at, b.age_s) for at, _, b in steps if b.age_s is not None]
     p50, p99 = (
         [(at, _latency_s(a, b, share)) for at, a, b in steps if a.matches != b.matches]

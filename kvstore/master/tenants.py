@@ -26,7 +26,7 @@ COUNTS: Final = (
     *("blocks", "dram_bytes", "ssd_bytes", "pinned_bytes"),
     *("requested", "hits", "read_bytes", "put_bytes"),
 )
-# The eviction counters are not in COUNTS, because the gRPC API has no fields for them.
+# The two eviction counters are listed separately, because the gRPC API has no fields for them.
 SUMS: Final = (*COUNTS, "dram_evictions", "ssd_evictions")
 
 
@@ -37,8 +37,8 @@ class Tenants:
         self._master, self._leadership, self._log = master, leadership, log
 
     def namespaces(self, tenant: str = "", *, own: bool = False) -> list[dict[str, Any]]:
-        """Returns the namespaces that have blocks or clients. Their match counters cover all
-        masters, or only this master if `own` is set.
+        """Returns the namespaces that have blocks or clients, with their usage. With `own`, the hit
+        statistics cover only the lookups at this master, instead of those at all masters.
         """
         uses = {use[0]: use[1:] for use in self._master.uses(own)}
         found = []
@@ -98,8 +98,11 @@ class Tenants:
             tenant["hit_ratio"] = hit_ratio_of(by_tenant[name])
 
     async def clear(self, name: bytes, tenant: str, within_s: float) -> tuple[int, list[int]]:
-        """Clears a namespace. Returns its new version, and the nodes that have not confirmed the
-        clear after `within_s`. Raises InvalidArgument and StateUnavailable.
+        """Clears a namespace, and waits up to `within_s` for the nodes to confirm. Returns the
+        namespace's new version and the nodes that have not confirmed.
+
+        Raises InvalidArgument for an unknown namespace, and StateUnavailable if the caller should
+        retry later.
         """
         if name.hex() not in [space["id"] for space in self.namespaces(tenant)]:
             raise InvalidArgument(f"id {show(name.hex())} is no namespace's; list them")
@@ -116,7 +119,9 @@ class Tenants:
         return version, self._behind(name)
 
     def unreached(self, name: bytes) -> list[Node]:
-        """Returns the nodes from which clients may still read the blocks of a cleared namespace."""
+        """Returns the nodes that may not know yet that the namespace was cleared. Clients could
+        still read its old blocks from those nodes.
+        """
         behind = self._behind(name)
         present = (node for node in members(self._master) if not node.state["absent"])
         return [node for node in present if node.suspect or node.number in behind]

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 LOOK_S: Final = 1.0
-# The block file is preallocated, but the journal needs free space to grow.
+# The SSD tier's data file is preallocated, but its journal needs free space to grow.
 FREE_BYTES_MIN: Final = 1 << 20
 
 

@@ -62,8 +62,10 @@ class _Held:
 
 
 def run_holder(path: Path, *, out: TextIO, log: Log, until_eof: bool = False) -> None:
-    """Runs the pool holder until SIGTERM or SIGINT, or until stdin closes if `until_eof` is set.
-    Raises CannotListen.
+    """Runs `kvstore hold`, which keeps a node's DRAM pool alive while the node restarts.
+
+    Stops on SIGTERM or SIGINT. With `until_eof`, also stops when stdin closes. Raises CannotListen
+    if the socket cannot be created.
     """
     held = _Held(log)
     make_free(path, "another holder; stop it, or name another path")

@@ -45,15 +45,19 @@ class Holder(Protocol):
         """Takes over the held pool. Returns its two file descriptors, or [] if none is held."""
 
     def reach(self) -> None:
-        """Checks that the holder responds, and raises OSError if it does not."""
+        """Checks that systemd or `kvstore hold` responds, and raises OSError if it does not."""
 
     def hold(self, pool: Sequence[int], seconds: float) -> None:
-        """Passes a pool's file descriptors to the holder. The caller must still close its own."""
+        """Sends the DRAM pool's file descriptors to the process that keeps them during the restart.
+        The caller must still close its own copies.
+        """
 
 
 def holder_at(place: str, environment: Mapping[str, str]) -> Holder:
-    """Returns the pool holder for `place`, which is "systemd" or the socket path of `kvstore hold`.
-    Raises InvalidArgument.
+    """Returns a client for the process that keeps the DRAM pool alive while the node restarts.
+
+    `place` is "systemd" or the socket path of `kvstore hold`. Raises InvalidArgument if the systemd
+    unit is not set up to store file descriptors.
     """
     return _Systemd(environment) if place == SYSTEMD else _Process(place)
 

@@ -23,10 +23,10 @@ from kvstore.errors import InvalidArgument
 from kvstore.node.advertise import expand
 
 PORT: Final = 7400
-SOCKET_PATH_BYTES_MAX: Final = 107  # Linux's sockaddr_un limits a socket path to this length.
+SOCKET_PATH_BYTES_MAX: Final = 107  # Linux allows at most 107 bytes in a unix socket's path.
 PATHS_MAX: Final = 16
 COPY_RATE_MIN: Final = 1 << 20
-# A warm restart must finish within the master's default timeout for an absent node.
+# By default the master drops a node after 600 s of silence, so a restart must finish by then.
 KEEP_POOL_S_MAX: Final = 600.0
 LOG_FORMATS: Final = ("text", "json")
 
@@ -56,7 +56,7 @@ class NodeOptions:
     ucx: whether clients may read over UCX (RDMA). UCX's ports check no token and expose this
         process's memory, so use it only on a trusted network.
     stop_s: the shutdown timeout for draining and for running requests. Writing the pool to the SSD
-        tier then gets the same time again.
+        tier then gets at least the same time again.
     oom_score_adj: the process's OOM score adjustment, from -1000 to 1000. At 1000 the kernel kills
         the node rather than an engine when memory runs out.
     keep_pool: the holder of the pool during a warm restart: "systemd", or the socket of `kvstore

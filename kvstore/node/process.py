@@ -47,7 +47,7 @@ from kvstore.tokens import Token
 if TYPE_CHECKING:
     from kvstore.journal import Journal
 
-SOCKET_PATH_MAX: Final = 107  # Linux's sockaddr_un limits a socket path to this many bytes.
+SOCKET_PATH_MAX: Final = 107  # Linux allows at most 107 bytes in a unix socket's path.
 LOCK_TIMEOUT_S: Final = 5.0
 SOCKET_TIMEOUT_S: Final = 1.0
 # Moving blocks to other nodes may use this fraction of the shutdown timeout.
@@ -119,7 +119,7 @@ def run_node(
             if not until_eof:
                 notify_ready(environment, log)
             reason = _serve(node, server, log, signals, until_eof)
-        # An outdated disk may hold removed blocks, so it rules out a warm restart or a drain.
+        # An outdated copy of an SSD folder may hold deleted blocks, which must not be passed on.
         outdated = [node.ssd_folders()[disk] for disk in server.outdated_disks()]
         stays = reason == "SIGTERM" and not outdated and not server.pool_state()["draining"]
         holder = holder if holder and stays and _reach(holder, options, log) else None
@@ -436,9 +436,8 @@ def _hand_over(node: _core.Node, holder: Holder, options: NodeOptions, log: Log)
 
 @contextmanager
 def _open_to_group(options: NodeOptions) -> Iterator[None]:
-    """Relaxes the umask so that group members can connect to the new unix socket.
-
-    Does nothing unless a token protects the socket.
+    """Lets users in the same unix group connect to the node's socket, by relaxing the umask. This
+    happens only if the node requires a token from its clients.
     """
     before = os.umask(0o077)
     os.umask(before if options.token_file is None else before & ~stat.S_IRWXG)

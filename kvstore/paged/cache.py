@@ -38,7 +38,7 @@ from kvstore.types import GetResult, PutResult, Status
 _log = logging.getLogger("kvstore")
 _AXES = "page, K | V, head, token, element"
 _AXES_OF_PAIR = "page, head, token, element"
-# `resolve_keys` returns the key array, the namespace version, and any keys given as strings.
+# A `_Resolved` is (binary keys, namespace version, the original keys if they were strings).
 _Resolved = tuple[npt.NDArray[np.uint8], int, list[str | bytes]]
 # A layer-wise transfer is tracked by its tag and its page numbers.
 _LayerWise = tuple[Hashable, npt.NDArray[np.int64]]
@@ -97,8 +97,9 @@ class _UnderWay:
 class PageTransfers:
     """Tracks the background saves and loads that use one pool of pages.
 
-    An explicit `timeout` limits a transfer's total time. Without one, a transfer times out only
-    when none of the store's transfers has made progress for `timeout_s`.
+    By default, a transfer may keep waiting as long as any of the store's transfers makes progress.
+    It times out after `timeout_s` without progress. An explicit `timeout` limits the transfer's
+    total time instead.
     """
 
     def __init__(self, native: _core.Store, transfers: Transfers, timeout_s: float) -> None:
@@ -132,7 +133,9 @@ class PageTransfers:
         timeout: float | None,
         node: str,
     ) -> None:
-        """Starts a background save. `pages` hold the blocks of the last `len(pages)` keys."""
+        """Starts saving `pages` in the background. If there are more keys than pages, the extra
+        keys at the front identify the prefix, which is not sent.
+        """
         array, version, texts = keys
         transfer = Transfer(self._transfers, buffers, lambda done: PutResult(*done.put_result()))
         skip, timeout_ns = len(array) - len(pages), self._timeout_ns(timeout)
@@ -168,7 +171,9 @@ class PageTransfers:
         timeout: float | None,
         node: str,
     ) -> LayerSave:
-        """Starts a layer-wise save. `pages` hold the blocks of the last `len(pages)` keys."""
+        """Starts saving `pages` layer by layer. If there are more keys than pages, the extra keys
+        at the front identify the prefix, which is not sent.
+        """
         array, version, texts = keys
         array, pages = storable(array, pages)
         texts = texts[: len(array)]
@@ -230,10 +235,11 @@ class PageTransfers:
         loads: bool,
         ordered: bool = True,
     ) -> _core.Buffers:
-        """Returns the pages' buffers for a whole-block transfer, or raises BufferBusy.
+        """Returns the buffers through which the C++ core reads or writes `pages`. Raises BufferBusy
+        if a conflicting layer-wise transfer is using the pages.
 
-        Only conflicts with layer-wise transfers are checked here, because the C++ core does not
-        track those transfers between layers. The core detects all other conflicts.
+        The core detects all other conflicts itself. It loses sight of a layer-wise transfer between
+        one layer and the next.
         """
         buffers = memory.buffers(pages, loads, ordered)
         if self._layer_wise:
@@ -278,7 +284,7 @@ class PageTransfers:
 
     def drain(self) -> Drained:
         """Returns the transfers that have finished since the last call, without blocking."""
-        # Report that the engine is busy, so that background memory pinning yields to it.
+        # Pinning host memory can block the engine's kernel launches, so ask the core to go slowly.
         _core.note_engine_work()
         with self._lock:
             unfinished = {(t.loads, t.tag) for t in self._under_way if not t.done()}
@@ -319,7 +325,7 @@ class PageTransfers:
         if pages is not None and under_way:
             wanted = page_numbers(pages, None)
             under_way = [t for t in under_way if np.isin(t.pages, wanted).any()]
-        # Prioritise all of these transfers before waiting, so that other saves cannot delay them.
+        # The engine is about to wait for these transfers, so move them all ahead of other saves.
         for one in under_way:
             if isinstance(one.transfer, Transfer):
                 one.transfer._transfers.native.hurry(one.transfer._native)
@@ -351,12 +357,11 @@ class PageTransfers:
 def _check_free(
     tag: Hashable, pages: npt.NDArray[np.int64], others: Sequence[_UnderWay], *, loads: bool
 ) -> None:
-    """Raises BufferBusy if a new transfer on `pages` conflicts with a running one.
-
-    Two saves never conflict. Neither do loads with the same tag, because they fill different KV
-    groups that may share page numbers.
+    """Raises BufferBusy if a new transfer on `pages` conflicts with a running one. Saves only read
+    their pages, so two saves never conflict.
     """
     for other in others:
+        # Loads with the same tag fill different KV groups, so they may use the same page numbers.
         together = tag is not None and (other.loads, other.tag) == (loads, tag)
         if (loads or other.loads) and not together and np.isin(other.pages, pages).any():
             raise BufferBusy("a background transfer uses one of these pages; fence them first")
@@ -432,8 +437,8 @@ class PagedCache(PageTransfers):
         already cached are not sent. Returns a status per block, or None if a `tag` is given. `node`
         has the same meaning as in `put`.
 
-        Raises the errors of `put`, and InvalidArgument unless there is one valid page number per
-        block.
+        Raises the errors of `put`. Each block needs one valid page number, or the call raises
+        InvalidArgument.
         """
         (array, version, texts), numbers = self._resolve(keys, pages, skip_blocks)
         timeout_ns = self._timeout_ns(timeout)
@@ -478,8 +483,8 @@ class PagedCache(PageTransfers):
 
         A missing block is not an error, and leaves its page unchanged. A page whose read fails
         partway is zeroed.
-        Raises the errors of `get`, and InvalidArgument unless there is one valid page number per
-        block.
+        Raises the errors of `get`. Each block needs one valid page number, or the call raises
+        InvalidArgument.
         """
         (chain, _, _), numbers = self._resolve(keys, pages, skip_blocks)
         array, timeout_ns = chain[skip_blocks:], self._timeout_ns(timeout)
@@ -499,8 +504,8 @@ class PagedCache(PageTransfers):
         timeout: float | None = None,
         node: str = "",
     ) -> LayerSave:
-        """Starts a layer-wise `save` of pages that are still being computed. Each layer is sent as
-        soon as it is passed to `LayerSave.layer`.
+        """Starts a layer-wise `save` of pages that are still being computed. Call `LayerSave.layer`
+        after computing each layer, to queue that layer for sending.
 
         `timeout` applies separately to reserving space and to each layer. `drain` reports the save
         if it has a `tag`. A `fence` on the pages aborts an uncommitted save. Raises the errors of
@@ -529,7 +534,9 @@ class PagedCache(PageTransfers):
     def _resolve(
         self, keys: KeysLike, pages: Any, skip_blocks: int
     ) -> tuple[_Resolved, npt.NDArray[np.int64]]:
-        """Returns all resolved keys, and the page numbers for the keys after `skip_blocks`."""
+        """Converts the caller's keys and page numbers to arrays. The first `skip_blocks` keys have
+        no page, and every other key must have one.
+        """
         resolved = resolve_keys(self._spec, keys)
         count = len(resolved[0])
         return resolved, page_numbers(pages, count - check_skip(skip_blocks, count))
@@ -541,8 +548,8 @@ class PagedCache(PageTransfers):
 def storable(
     chain: npt.NDArray[np.uint8], pages: npt.NDArray[np.int64]
 ) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
-    """Truncates a save's keys and pages to the maximum number of blocks per prompt. `pages` hold
-    the blocks of the last `len(pages)` keys.
+    """Drops the end of a prompt that has more blocks than one put allows. Returns the remaining
+    keys and pages. `pages` may be shorter than `chain`, but both must end at the same block.
     """
     beyond = max(0, len(chain) - _core.BATCH_BLOCKS_MAX)
     return chain[: len(chain) - beyond], pages[: max(0, len(pages) - beyond)]
@@ -604,7 +611,7 @@ def _check_shapes(spec: BlockSpec, layer: int, arrays: Sequence[Any]) -> None:
         raise InvalidArgument(f"layer {layer} has {len(arrays)} arrays; pass one, or a pair (K, V)")
     for array in arrays:
         shape = tuple(getattr(array, "shape", ()))
-        # An extra axis means that the attention kernel splits each page into smaller blocks.
+        # Some attention kernels split a page's tokens over two axes. Merge them for this check.
         if len(shape) == len(expected) + 2:
             shape = (*shape[:-3], shape[-3] * shape[-2], shape[-1])
         in_bytes = (*expected[:-1], expected[-1] * DTYPE_BYTES[spec.dtype])

@@ -36,7 +36,7 @@ _Put = tuple[int, Numbers, npt.NDArray[np.uint8]]
 
 @dataclass(frozen=True, slots=True)
 class _Share:
-    """The part of a load that reads one tensor-parallel rank's stored shard."""
+    """Describes one read of stored KV: which TP rank saved it, which bytes, and where they go."""
 
     rank: int  # `rank` is the tensor-parallel rank that saved the data.
     pages: _core.Pages  # `pages` is the destination memory.
@@ -47,8 +47,8 @@ class _Share:
 class _GroupPages:
     """One KV group's memory on this rank.
 
-    The rank may hold only a contiguous range of the group's layers. It then loads only the matching
-    byte range of each block.
+    With pipeline parallelism, the rank might hold just a few consecutive layers of the group. It
+    then loads only those layers' bytes from each block.
     """
 
     def __init__(self, keys: GroupKeys, number: int, layers: Any) -> None:
@@ -79,9 +79,9 @@ class _GroupPages:
         return not (self._before or self._after)
 
     def _layer_range(self, writers: int) -> tuple[int, int, int] | None:
-        """Returns where this rank's layers lie in a stored block, as (offset, length, block size).
-        `writers` is the tensor-parallel size of the engine that stored the block. Returns None if
-        this rank holds all layers.
+        """With pipeline parallelism, this rank may need only some layers of a stored block. Returns
+        their position as (offset, length, block size) in bytes, or None if it needs all layers.
+        `writers` is the TP size of the engine that saved the block.
         """
         if self.whole:
             return None
@@ -96,8 +96,8 @@ class _GroupPages:
         return bands_of(self._form, self._views, self._part_bytes)
 
     def shares(self, writers: int) -> list[_Share]:
-        """Returns the reads that fetch this rank's KV heads from a block that was stored at
-        tensor-parallel size `writers`.
+        """Returns what this rank must read to load a block that was saved at TP size `writers`. For
+        example, rank 0 of 2 reads the KV heads that ranks 0 and 1 of 4 have saved.
         """
         if writers not in self._shares:
             self._shares[writers] = list(self._cut(writers))
@@ -131,7 +131,7 @@ class _GroupPages:
                 strided = layer_range if count == stride else (first, count, stride)
                 yield _Share(rank, describe_pages(form, views), strided)
                 continue
-            # Read each K and V separately, as one strided read would include other stages' layers.
+            # This rank needs only some heads of some layers, which takes one read per K or V array.
             start, _, block_bytes = layer_range
             halves = [a if len(a) > 1 else [a[0][:, 0], a[0][:, 1]] for a in views]
             for number, half in enumerate(itertools.chain.from_iterable(halves)):
@@ -140,8 +140,8 @@ class _GroupPages:
 
 
 def _held_run(group: KVGroup, layers: Sequence[Any]) -> range:
-    """Returns the index range of the layers that are not None. Raises InvalidArgument if the range
-    has gaps or the layers do not fit the group.
+    """Returns the range of layers that this worker holds. The other entries of `layers` are None.
+    Raises InvalidArgument if the range has a gap, or if `layers` has the wrong length.
     """
     held = [number for number, layer in enumerate(layers) if layer is not None]
     if not held or held[-1] - held[0] >= len(held):
@@ -176,9 +176,9 @@ class GroupCache(PageTransfers):
         super().__init__(native, transfers, timeout_s)
         if beside is not None:
             self._join(beside)
-            # Use LRU, because adaptive eviction cannot track a prompt across pipeline layouts.
+            # Use LRU, because the adaptive policy cannot track a prompt that spans two namespaces.
             beside._native.evict_by_lru()
-        # Use LRU on old nodes, whose adaptive policy would evict a prompt's KV groups separately.
+        # Older node releases might evict just one of a prompt's KV groups, so make them use LRU.
         if len(keys.groups) > 1:
             native.evict_by_lru(before_wire=4)
         if not isinstance(layers, Mapping):
@@ -201,11 +201,11 @@ class GroupCache(PageTransfers):
         timeout: float | None = None,
         node: str = "",
     ) -> int:
-        """Stores the spans' pages, and returns the number of blocks that this worker saves.
+        """Starts saving the pages listed in `spans`. Returns how many blocks this worker saves.
 
-        `keys` must cover the request from its first block. The save also marks earlier blocks as
-        recently used, if a hit on the saved prefix would need them. KV that is identical on several
-        ranks is stored only by the first of them.
+        `keys` must cover the request from its first block. A later hit may need earlier blocks too,
+        so the save marks those as recently used. If several ranks hold identical KV, only the first
+        rank stores it.
 
         `node` and the errors InvalidArgument and BufferBusy are the same as in `PagedCache.save`.
         """
@@ -249,7 +249,7 @@ class GroupCache(PageTransfers):
         return saves
 
     def _puts(self, chain: npt.NDArray[np.uint8], spans: Sequence[Span]) -> list[_Put]:
-        # Save blocks outside the attention window before the rest, so LRU evicts them sooner.
+        # Blocks that have left the sliding window are saved first, so that LRU evicts them first.
         passed: list[_Put] = []
         prefixes: list[_Put] = []
         recent: list[_Put] = []
@@ -259,11 +259,11 @@ class GroupCache(PageTransfers):
             if not self._keys.stores(span.group):
                 continue
             (row,) = self._keys.of(chain, span.group, [self._keys.own_shard(span.group)], size)
-            # A hit ends before the last token, so its window starts slightly earlier.
+            # A repeated prompt recomputes its last token, so plan for a slightly shorter cache hit.
             back = 0 if group.kind == "state" else self._keys.unit
             start = int(group.first_needed(max(0, span.end * group.block_tokens - back)))
             if count := max(0, start - span.first):
-                # Eviction starts at the end of a put, so move the oldest block to the end.
+                # Nodes evict from the end of the key list, so put the earliest tokens at the end.
                 old = numbers[:count][::-1]
                 passed.append((span.group, old, row[span.first : start][::-1].copy()))
             needed, pages = storable(row[start : span.end], numbers[count:])
@@ -332,8 +332,8 @@ class GroupCache(PageTransfers):
         ]
 
     def _own(self, spans: Sequence[Span], chain_blocks: int) -> Iterator[tuple[Span, Numbers]]:
-        """Validates all spans, and yields the non-empty ones in this worker's KV groups, each with
-        its page numbers.
+        """Validates the block ranges in `spans`, and yields each with its page numbers. Skips empty
+        ranges, and ranges of KV groups that this worker does not hold.
         """
         tokens = chain_blocks * self._keys.spec.block_tokens
         for span in spans:
