@@ -35,9 +35,9 @@ _OPTION: Final = '"pipeline_splits"'
 
 @dataclass(frozen=True, slots=True)
 class HeldGroup:
-    """A KV group that one pipeline stage holds.
+    """A group of layers in one pipeline stage, whose KV is stored together.
 
-    `table` is the index of the engine's page table for the group. `layers` lists the layer names in
+    `table` says which of the engine's page tables the layers use. `layers` lists their names, in
     the order in which a block stores them.
     """
 
@@ -47,9 +47,10 @@ class HeldGroup:
 
     @property
     def family(self) -> tuple[int, KVGroup]:
-        """Returns the group's page table index and per-layer KV format.
+        """Returns (page table index, KV format of one layer).
 
-        Neither depends on how the model is divided into pipeline stages.
+        The result does not depend on how the model is divided into pipeline stages. It is used to
+        find the same kind of layers in an engine with other stages.
         """
         return self.table, _resized(self.group, len(self.layers), 1, "")
 
@@ -67,7 +68,11 @@ class SplitLoad:
 
 
 def group_name(layers: Sequence[str]) -> str:
-    """Hashes a KV group's layer names, so the namespace depends on the layers and their order."""
+    """Names a group of layers by hashing the layer names in order.
+
+    The name becomes part of the namespace, so engines that group their layers differently get
+    different block keys.
+    """
     return hashlib.sha256("\n".join(layers).encode()).hexdigest()[:16]
 
 
@@ -114,10 +119,10 @@ def _even_split(num_layers: int, stages: int) -> tuple[int, ...]:
 
 
 def groups_of_split(own: Sequence[HeldGroup], split: Sequence[int]) -> list[HeldGroup]:
-    """Returns the KV groups of an engine that has `split[i]` layers in pipeline stage i.
+    """Works out how an engine with other pipeline stages groups its layers in the store.
 
-    `own` holds the groups of all of this engine's stages. Raises InvalidArgument if a layer's name
-    does not reveal its stage.
+    That engine has `split[i]` layers in stage i. `own` lists this engine's groups, from all stages.
+    Raises InvalidArgument if a layer's number cannot be read from its name.
     """
     families: dict[tuple[int, KVGroup], list[str]] = {}
     for held in sorted(own, key=lambda held: held.table):
@@ -134,10 +139,10 @@ def groups_of_split(own: Sequence[HeldGroup], split: Sequence[int]) -> list[Held
 
 
 def _layer_numbers(names: Sequence[str], num_layers: int) -> list[int]:
-    """Parses each layer's index from its name, and checks that the indices ascend.
+    """Reads each layer's number from its name, such as 3 from "model.layers.3.attn".
 
-    Block keys do not always include the layer order, so without this check KV could be loaded into
-    the wrong layers.
+    Raises InvalidArgument if the numbers do not ascend. Block keys do not always reflect the layer
+    order, so an unusual order could load KV into the wrong layers.
     """
     numbers = [-1]
     for name in names:
@@ -152,9 +157,10 @@ def _layer_numbers(names: Sequence[str], num_layers: int) -> list[int]:
 
 
 def layers_to_load(groups: Sequence[HeldGroup], views: Mapping[str, Any]) -> dict[int, list[Any]]:
-    """Regroups this worker's layers to match the KV groups of another pipeline layout.
+    """Returns the memory into which this worker loads blocks from another pipeline layout.
 
-    `views` maps layer names to KV memory. The result is passed to `register_groups`.
+    Such a block may include layers that this worker does not run. Those layers get None, and the
+    rest get their KV memory from `views`. Pass the result to `register_groups`.
     """
     return {
         number: [views.get(name) for name in held.layers]
@@ -180,11 +186,10 @@ class Splits:
     def match_async(
         self, keys: Sequence[kvstore.Keys], *, again: bool = False
     ) -> PendingSplitMatch:
-        """Starts a prefix match under every pipeline-parallel layout.
+        """Starts looking up a prompt once for each pipeline-parallel layout.
 
-        `keys` holds the prompt's block keys for each layout. The combined result counts as one
-        lookup in this engine's hit statistics. Pass `again=True` for a repeated match, which is not
-        counted.
+        `keys[i]` holds the prompt's block keys for layout i. The hit statistics count all of this
+        as one lookup. Pass `again=True` for a retry, so that the prompt is not counted twice.
         """
         pending = [
             store.match_groups_async(chain, again=True, gaps=True)
@@ -195,12 +200,12 @@ class Splits:
 
 @dataclass(slots=True)
 class PendingSplitMatch:
-    """A running prefix match across all pipeline-parallel layouts, used like `PendingMatch`."""
+    """The running lookups of one prompt, one for each pipeline-parallel layout."""
 
     splits: Splits
     keys: Sequence[kvstore.Keys]
     pending: Sequence[kvstore.PendingMatch]
-    counts: bool  # If true, this lookup must still be added to the hit statistics.
+    counts: bool  # If true, the next `wait` records the lookup in the hit statistics.
 
     def done(self) -> bool:
         """Returns whether `wait` would return immediately."""
@@ -235,10 +240,10 @@ class SplitMatch(kvstore.GroupMatch):
         return [group for group, of in enumerate(self._families[split]) if of == family]
 
     def _source_of(self, family: int) -> npt.NDArray[np.intp]:
-        """Returns, for each block, the first pipeline-parallel layout under which it is stored, or
-        -1 for a miss.
+        """Chooses the pipeline-parallel layout from which to load each block.
 
-        `family` selects the layers to check: a set that shares one page table and KV format.
+        Returns one layout index per block, or -1 for a miss. The first layout that has the block
+        wins. The choice applies to one `family`: the layers that share a page table and KV format.
         """
         held = np.array(
             [
@@ -251,7 +256,10 @@ class SplitMatch(kvstore.GroupMatch):
     def spans(
         self, tokens: int, tables: Sequence[Sequence[int]], *, computed: int = 0
     ) -> list[Span]:
-        """Like `GroupMatch.spans`, but only for blocks saved with this engine's pipeline layout."""
+        """Returns the ranges of blocks to load from this engine's own pipeline-parallel layout.
+
+        `other_loads` returns the rest of the hit.
+        """
         return list(self._spans_from(0, super().spans(tokens, tables, computed=computed)))
 
     def other_loads(
@@ -269,11 +277,11 @@ class SplitMatch(kvstore.GroupMatch):
         ]
 
     def _spans_from(self, split: int, needed: Sequence[Span]) -> Iterator[Span]:
-        """Yields the parts of the `needed` spans that must be loaded from pipeline layout `split`.
+        """Yields the block ranges to load from the pipeline-parallel layout with index `split`.
 
-        KV groups with the same page table and format have identical spans, so duplicates are
-        skipped.
+        `needed` lists all block ranges of the hit.
         """
+        # Several pipeline stages may list the same range of blocks. The dict drops the duplicates.
         for family, span in {self._families[0][span.group]: span for span in needed}.items():
             served = self._sources[family][span.first : span.end] == split
             edges = np.flatnonzero(np.diff(served, prepend=False, append=False))

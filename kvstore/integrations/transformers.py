@@ -40,12 +40,12 @@ _KEEP_POSITIONS: Final = ("glm_image",)
 # These inputs are accepted only if they are all zeros, as they are for plain text.
 _TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")
 _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
-# These arguments make `generate` manage its KV differently, or modify the prompt.
+# PrefixCache refuses these `generate` arguments, which change the KV handling or the prompt.
 _OWN_CACHE: Final = (
     *("past_key_values", "cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
     *("assistant_early_exit", "custom_generate", "token_healing", "prefill_chunk_size"),
     "use_mtp",
-    # These outputs are unsupported, because they would omit the tokens loaded from the cache.
+    # The model skips cached tokens, so it cannot return their attention weights or hidden states.
     *("output_attentions", "output_hidden_states"),
 )
 
@@ -80,7 +80,7 @@ class PrefixCache:
         self._tensors = _probe(model)
         self._place = _place_of(model)
         shapes = [(each.shape[1], each.shape[3], str(each.dtype)) for each in self._tensors]
-        # The list holds the bytes per token of each layer's K and V, alternating.
+        # `_token_bytes` lists the bytes per token of each tensor: layer 0's K, its V, and so on.
         self._token_bytes = [each.nbytes for each in self._tensors]
         spec = kvstore.BlockSpec(
             model_name(model.name_or_path) or type(model).__name__,
@@ -118,10 +118,10 @@ class PrefixCache:
             )
         # The weights may have been trained or replaced since the last call.
         salt = hashlib.sha256(_fingerprint(self._model) + salt).digest()
-        # Token types change the KV, because GPT-2 adds an embedding for them.
+        # GPT-2 computes different KV when it gets token types, so such calls need their own keys.
         if arguments.get("token_type_ids") is not None:
             salt += b"token_type_ids"
-        # kvstore 0.2.0 stored wrong KV for models like Qwen-VL, so use different keys for them.
+        # kvstore 0.2.0 saved wrong KV for models like Qwen-VL. Change the keys to avoid loading it.
         if _forget_offsets(self._model):
             salt += b"rope_deltas"
         prompt = input_ids[0].tolist()
@@ -257,8 +257,8 @@ def _is_causal(model: Any) -> bool:
 def _forget_offsets(model: Any) -> bool:
     """Resets the model's RoPE position offsets to 0, and returns whether it has any.
 
-    Otherwise Qwen-VL and GLM-4V would apply the previous prompt's offset when they resume from
-    cached KV.
+    Qwen-VL and GLM-4V remember an offset from the previous prompt. They would wrongly apply it to a
+    new prompt that starts from cached KV.
     """
     owners = [module for module in model.modules() if "rope_deltas" in vars(module)]
     for module in owners:
@@ -330,9 +330,10 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
 
 
 def _is_plain_text(name: str, value: Any) -> bool:
-    """Returns whether the argument adds no model input beyond the token ids.
+    """Returns whether an argument of `generate` is consistent with plain, unpadded text.
 
-    Lists are searched too, because some processors pass images as lists.
+    For example, image tensors and custom positions give False. Lists are searched too, because some
+    processors pass images in lists.
     """
     if name.endswith("_token_id"):
         return True
@@ -345,7 +346,7 @@ def _is_plain_text(name: str, value: Any) -> bool:
 
 
 def _looks_padded(input_ids: Any, model: Any, setting: Callable[[str], Any]) -> bool:
-    """Returns whether `generate` would mask some tokens as padding if it got no mask."""
+    """Returns whether the prompt contains a pad token that `generate` would mask by default."""
 
     def tokens(name: str) -> set[int]:
         value = setting(name)

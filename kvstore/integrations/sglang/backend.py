@@ -39,15 +39,15 @@ from kvstore.integrations.sglang.weights import generation, identify
 from kvstore.types import Status
 
 _log = logging.getLogger("kvstore.sglang")
-# The backend ignores the keys of the extra config that belong to SGLang itself.
-# Some of these config keys appear only when a decode server offloads KV.
+# SGLang and kvstore share one config dict. These options are SGLang's, so the backend skips them.
+# SGLang passes some of its own options only when a decode server offloads KV.
 _OF_SGLANG: Final = (
     *("backend_name", "module_path", "class_name", "interface_v1", "file_storage_path"),
     *("hicache_storage_pass_prefix_keys", "tp_lcm_size", "allocator", "prefetch_threshold"),
     *("prefetch_timeout_base", "prefetch_timeout_per_ki_token"),
 )
 _CALL_BLOCKS_MAX: Final = 65536
-# At most this many per-batch samples are kept until SGLang collects the metrics.
+# The backend keeps the speeds of at most 4096 loads and 4096 saves for SGLang's metrics.
 _SAMPLES_MAX: Final = 4096
 
 
@@ -57,7 +57,7 @@ class KvstoreHiCache(HiCacheStorage):
     The constructor raises InvalidArgument or NodeRefused.
     """
 
-    # With an MLA model, this flag makes SGLang save the draft model's KV on every rank.
+    # Even with MLA, each rank may hold different draft-model KV, so every rank must save its own.
     rank_keyed_mha_drafts = True
 
     def __init__(self, storage_config: Any, arguments: Any = None) -> None:
@@ -89,7 +89,7 @@ class KvstoreHiCache(HiCacheStorage):
         self._pools: dict[str, Pages] = {}
         # `_whole` names the pools that need every page of a prefix, as full attention does.
         self._whole = {"kv"}
-        # Each load or save sample is a pair of (pages, GiB/s).
+        # For SGLang's metrics, each load and save is recorded as (pages, GiB/s).
         self._loads: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)
         self._saves: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)
 
@@ -114,7 +114,7 @@ class KvstoreHiCache(HiCacheStorage):
             splits = config.should_split_heads and host_pool_name == PoolName.KV
             split = config.tp_lcm_size // config.tp_size if splits else 1
             self._pools[name] = Pages(name, host_pool, config, split=split)
-        # Fall back to LRU on older nodes, whose adaptive eviction supports only one KV pool.
+        # On older nodes, adaptive eviction cannot handle several KV pools, so ask them to use LRU.
         if len(self._pools) > 1:
             self._store._native.evict_by_lru(before_wire=4)
 
@@ -137,9 +137,10 @@ class KvstoreHiCache(HiCacheStorage):
     # ---- reporting prompts to the adaptive eviction policy
 
     def _chains(self, extra_info: Any) -> Chains | None:
-        """Returns a `Chains` object that lists a prompt's blocks for the eviction policy.
+        """Returns a helper that lists a prompt's blocks, for reporting them to the eviction policy.
 
-        Returns None if this rank should not report the prompt to the policy.
+        Returns None if this rank has nothing to report, for example because rank 0 reports the same
+        blocks.
         """
         if getattr(extra_info, "prefix_keys", None) is None or self._stale():
             return None
@@ -153,10 +154,10 @@ class KvstoreHiCache(HiCacheStorage):
     def _report_lookup(
         self, keys: list[str], extra_info: Any, hits: int = 0, tails: Sequence[Tail] = ()
     ) -> None:
-        """Reports a looked-up prompt to the store's adaptive eviction policy.
+        """Tells the store's adaptive eviction policy that SGLang looked up a prompt.
 
-        `hits` is the hit length in pages. `tails` lists the sliding-window and recurrent-state
-        pages that the hit needs.
+        `hits` is the number of pages that were found. A hit may also need a sliding window or a
+        recurrent state, and `tails` lists those pages.
         """
         if keys and (chains := self._chains(extra_info)):
             prefix = chains.names(extra_info.prefix_keys)[: _CALL_BLOCKS_MAX - 1]
@@ -167,13 +168,12 @@ class KvstoreHiCache(HiCacheStorage):
                 )
 
     def _report_save(self, keys: list[str], extra_info: Any, tails: Sequence[Tail] = ()) -> None:
-        """Reports saved pages to the adaptive eviction policy, which would otherwise never see
-        generated tokens.
+        """Tells the adaptive eviction policy which pages are being saved.
 
-        SGLang saves a sliding window or recurrent state before the pages that precede it. The
-        policy may not know those pages yet, so they are included in the report.
+        Lookups contain only prompts, so this is how the policy learns about generated tokens.
         """
         if keys and (chains := self._chains(extra_info)):
+            # SGLang saves sliding windows and states first, so the policy may not know the prefix.
             prefix = extra_info.prefix_keys if tails else extra_info.prefix_keys[-1:]
             names = chains.names([*prefix, *keys], tails)
             with contextlib.suppress(StoreClosed):
@@ -206,7 +206,7 @@ class KvstoreHiCache(HiCacheStorage):
         pages, keys, indices = self._pools[str(transfer.name)], transfer.keys, transfer.host_indices
         if not (keys and _window(transfer)):
             return self._save(pages, keys, indices, _prefix(extra_info, transfer))
-        # The store evicts from the end of a put, so reverse the window to evict old pages first.
+        # Send a sliding window's oldest page last, since the last block of a put is evicted first.
         backwards = indices.reshape(len(keys), -1).flip(0).flatten()
         return self._save(pages, keys[::-1], backwards, ())[::-1]
 
@@ -215,8 +215,8 @@ class KvstoreHiCache(HiCacheStorage):
     ) -> list[bool]:
         """Saves pages of one pool, and returns for each page whether it is now stored.
 
-        `prefix` holds the hashes of the prompt's preceding pages. If it is None, the store treats
-        the pages as unrelated to each other.
+        `prefix` holds the hashes of the prompt's earlier pages, which the store should keep at
+        least as long as the new pages. Pass None if the pages do not depend on each other.
         """
         if not keys or self._stale() or not pages.block_bytes:
             return [not pages.block_bytes] * len(keys or ())
@@ -240,7 +240,7 @@ class KvstoreHiCache(HiCacheStorage):
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         pages = self._pools["kv"]
-        # This method checks only the "kv" pool, so report a miss if the model does not use it.
+        # Some models keep all their data outside the "kv" pool. This method then reports a miss.
         if not pages.block_bytes:
             return 0
         self._report_lookup(keys, extra_info)
@@ -251,7 +251,7 @@ class KvstoreHiCache(HiCacheStorage):
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: list[Any] | None = None, extra_info: Any = None
     ) -> Any:
-        # BLOCK_GROUPS pools only duplicate other pools' pages, so the lookup skips them.
+        # SGLang's BLOCK_GROUPS pools hold second copies of pages, so a hit does not need them.
         others = [t for t in pool_transfers or () if t.hit_policy != PoolHitPolicy.BLOCK_GROUPS]
         names = [PoolName.KV, *(each.name for each in others)]
         windows = [None, *(_window(each) for each in others)]
@@ -260,8 +260,8 @@ class KvstoreHiCache(HiCacheStorage):
         if (held := self._held(pools, keys)) is None:
             return PoolTransferResult(0, {}, [])
         ends = [restorable(*pool) for pool in zip(held, windows, strict=True)]
-        # Report 0 for a pool with no hit, or SGLang would fill in another rank's hit length.
-        # Avoid false hits, since SGLang's `buffer_only` mode never saves a page reported as stored.
+        # Give every pool a hit length, even 0. If one is left out, SGLang uses another rank's.
+        # If SGLang wrongly thinks that a page is stored, its `buffer_only` mode never saves it.
         longest = {
             name: int(np.flatnonzero(each & ends[0]).max(initial=-1)) + 1
             for name, each in zip(names, ends, strict=True)
@@ -378,9 +378,10 @@ def _window(transfer: Any) -> int | None:
 
 
 def _prefix(extra_info: Any, transfer: Any = None) -> Sequence[str] | None:
-    """Returns the hashes of the pages that precede a batch.
+    """Returns the hashes of the prompt's pages that come before this batch.
 
-    Returns None for sliding-window and recurrent-state pools, where only the last pages matter.
+    A sliding window or recurrent state is usable without the pool's earlier pages, so such a pool
+    gets None.
     """
     if transfer is not None and transfer.hit_policy != PoolHitPolicy.ALL_PAGES:
         return None
@@ -388,7 +389,10 @@ def _prefix(extra_info: Any, transfer: Any = None) -> Sequence[str] | None:
 
 
 def _chain(pages: Pages, prefix: Sequence[str], keys: list[str]) -> tuple[list[str], int]:
-    """Returns the block names of `prefix` followed by `keys`, and the number of prefix blocks."""
+    """Returns the block names of the pages `prefix + keys`, and how many belong to the prefix.
+
+    The prefix is shortened if the names would not fit into one call to the store.
+    """
     kept_prefix = prefix[: max(0, _CALL_BLOCKS_MAX // pages.split - len(keys))]
     return pages.names([*kept_prefix, *keys]), len(kept_prefix) * pages.split
 

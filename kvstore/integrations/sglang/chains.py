@@ -14,15 +14,15 @@ from typing import TypeAlias
 
 from kvstore.integrations.sglang.pages import Pages
 
-# A `Tail` is (pool, page hashes) for a prompt's last sliding window or recurrent state.
+# A `Tail` lists the pages of a prompt's last sliding window or recurrent state: (pool, hashes).
 Tail: TypeAlias = tuple[Pages, Sequence[str]]
 
 
 class Chains:
-    """Builds the block names of a prompt for one rank.
+    """Lists a prompt's block names, so that this rank can report them to the eviction policy.
 
-    The `whole` argument lists the pools that need every page of a prefix, as full attention does.
-    The KV pool must come first.
+    In some SGLang pools, such as those of full attention, a hit needs every page of the prefix.
+    Pass those pools as `whole`, with the "kv" pool first.
     """
 
     def __init__(self, whole: Sequence[Pages], rank: int) -> None:
@@ -36,10 +36,10 @@ class Chains:
         return pages.tags_of_ranks if self._shared else pages.tags
 
     def names(self, hashes: Sequence[str], tails: Iterable[Tail] = ()) -> list[str]:
-        """Returns a prompt's block names, ordered so that the store evicts the last one first.
+        """Returns a prompt's block names. The store evicts from the end of this list.
 
-        The full-attention pages come first. Sliding windows and recurrent states follow, each from
-        its newest page to its oldest.
+        The full-attention pages come first. Sliding windows and recurrent states follow, with their
+        oldest pages last.
         """
         names = [f"{tag}:{page}" for page in hashes for tag in self._tags]
         for pages, last in tails:

@@ -47,7 +47,7 @@ class Weights:
     # `sources` holds the (path, revision) of the model, and of its draft model if there is one.
     sources: list[tuple[str, str | None]]
     download_dir: str | None
-    # If the server does not read weight files, this field names the command-line flag responsible.
+    # `unread_because` is the flag that makes SGLang skip the weight files, or "" if it reads them.
     unread_because: str
     context_length: int | None
     load_format: str
@@ -70,7 +70,8 @@ def served_weights() -> Weights:
     }
     if not SGLANG.is_literal(sglang_version()):
         values["dtype"] = {"half": "float16", "float": "float32"}.get(model.dtype, model.dtype)
-        # Hash bf16 as "auto" so that both can share KV. Block names still include the real dtype.
+        # Treat a bf16 KV cache as "auto", so that servers with either setting can share KV.
+        # KV of different dtypes is never mixed up, because block names include the actual dtype.
         if model.kv_cache_dtype in ("bf16", "bfloat16"):
             values["kv_cache_dtype"] = "auto"
     settings = {f"--{name.replace('_', '-')}": str(value) for name, value in values.items()}
@@ -146,15 +147,16 @@ def _sparse_top_k() -> int:
 def updates() -> int:
     """Returns a counter that increases whenever SGLang updates the weights.
 
-    SGLang does not notify storage backends of updates, so its update methods are wrapped to count
-    calls. For in-place updates the model runner is wrapped, because SGLang already holds references
-    to the scheduler's original methods.
+    SGLang does not tell storage backends about weight updates. This function therefore wraps
+    SGLang's update methods, and counts their calls.
     """
     from sglang.srt.managers.scheduler_components import weight_updater as of_scheduler
     from sglang.srt.model_executor.model_runner_components import weight_updater as of_runner
 
     return (
         _calls(of_scheduler.SchedulerWeightUpdaterManager, "_observe_weight_load")
+        # SGLang keeps references to the scheduler's original methods, which bypass our wrappers.
+        # Count in-place weight updates in the model runner, where our wrappers do get called.
         + _calls(of_runner.WeightUpdater, "begin_weight_update")
         + _calls(of_runner.WeightUpdater, "end_weight_update")
     )
@@ -177,9 +179,9 @@ def _calls(owner: type, name: str) -> int:
 def lora_facts() -> list[str]:
     """Returns the ids and weight hashes of the LoRA adapters in --lora-paths.
 
-    The hashes keep a retrained adapter from hitting its old KV, since SGLang identifies adapters
-    only by name and path. Adapters loaded after startup need no hash, because SGLang gives them
-    random ids.
+    SGLang identifies these adapters only by name and path. Without the hashes, a retrained adapter
+    would load its old KV. An adapter that is loaded after startup gets a random id, so it needs no
+    hash.
     """
     from sglang.srt.runtime_context import get_lora
 
@@ -188,7 +190,7 @@ def lora_facts() -> list[str]:
         return []
     from sglang.srt.lora.lora_manager import LoRAManager
 
-    # A backend has no reference to the model runner, so the LoRA managers are found through gc.
+    # SGLang does not give us its LoRA managers, so search all live Python objects for them.
     # Unfreeze SGLang's objects, because `gc.get_objects` does not list frozen ones.
     frozen = gc.get_freeze_count()
     gc.unfreeze()
@@ -225,9 +227,9 @@ def _digest(adapter: Any) -> str:
 
 
 def hook_attachment(attach: Callable[..., None], create: Callable[..., Any]) -> None:
-    """Installs hooks around SGLang's functions that attach and create a storage backend.
+    """Makes SGLang call our `attach` and `create` when it sets up a storage backend.
 
-    Each hook receives the original function as its first argument.
+    Each one replaces a function of SGLang, and receives that function as its first argument.
     """
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
@@ -252,7 +254,8 @@ def dcp_size() -> int:
 class PoolFacts:
     """Describes a host pool's page format, and how its pages are sharded across ranks."""
 
-    formats: tuple[object, ...]  # The `repr` of these values is hashed into the block names.
+    # `formats` describes how a page's bytes are arranged. Its `repr` is hashed into block names.
+    formats: tuple[object, ...]
     page_tokens: int  # `page_tokens` is the number of tokens per page, across all ranks.
     replicated: bool  # If true, tensor-parallel ranks hold identical bytes for the same tokens.
     splits_tokens: bool  # If true, decode context parallelism splits the tokens among ranks.
@@ -273,13 +276,16 @@ def pool_facts(pool: Any, config: Any) -> PoolFacts:
     from sglang.srt.mem_cache.pool_host.page_interleave import PageInterleaveHostPool
 
     def own(kind: type, name: str, otherwise: object) -> Any:
-        """Reads a pool attribute that is required in the class `kind` and optional in others."""
+        """Returns the pool's attribute `name`, or `otherwise` if it is missing.
+
+        In pools of the class `kind`, a missing attribute raises AttributeError instead.
+        """
         return getattr(pool, name) if type(pool) is kind else getattr(pool, name, otherwise)
 
     if isinstance(pool, PageInterleaveHostPool) or hasattr(pool, "placement"):
         raise InvalidArgument("kvstore does not take pages that are interleaved over ranks")
     oldest = is_oldest(sglang_version())
-    # From SGLang 1.0 on, MLA pages may hold per-rank draft KV, so ask whether ranks are identical.
+    # Since SGLang 1.0, MLA pages can differ between ranks, because they may hold draft-model KV.
     replicated = config.is_mla_model if oldest else config.is_rank_replicated
     sharded = isinstance(pool, MHATokenToKVPoolHost | MHATokenToKOnlyPoolHost | MambaPoolHost)
     on_device = getattr(pool, "device_pool", None)

@@ -76,8 +76,8 @@ class Pages:
     def _view(self) -> npt.NDArray[np.uint8] | None:
         """Returns a `layer_first` pool as an array with the axes (page, layer, K or V, byte).
 
-        Returns None for other layouts. The array is an optimisation: asking the pool for each
-        page's addresses would add about 50% to the copy time.
+        Without the array, we must ask SGLang for each page's addresses, which adds about 50% to the
+        copy time. Returns None if the pool's memory is not arranged as expected.
         """
         memory = getattr(self._pool, "kv_buffer", None)
         # An MLA buffer has 4 dimensions, and a buffer with separate K and V has 5.
@@ -89,7 +89,7 @@ class Pages:
         halves = memory.shape[0] if memory.ndim == 5 else 1
         view = memory.view(torch.uint8).numpy().reshape(halves, memory.shape[-4], num_pages, -1)
         view = view.transpose(2, 1, 0, 3)
-        # Verify the view against the pool's own addresses for the first and last page.
+        # Check that our array puts the first and last page at the addresses that SGLang reports.
         for page in (0, num_pages - 1):
             ours = [(piece.ctypes.data, piece.nbytes) for layer in view[page] for piece in layer]
             reported = self._meta(torch.arange(self.page_tokens) + page * self.page_tokens)
@@ -98,11 +98,14 @@ class Pages:
         return np.asarray(view)
 
     def names(self, hashes: Sequence[str]) -> list[str]:
-        """Returns the block names for the given page hashes, in order."""
+        """Converts SGLang's page hashes into the store's block names, keeping their order."""
         return [f"{tag}:{page}" for page in hashes for tag in self.tags]
 
     def blocks(self, num_pages: int, indices: Any) -> list[Any]:
-        """Returns the memory of each block of the pages. `indices` holds each token's pool slot."""
+        """Returns the host memory of `num_pages` pages, with one entry per block of the store.
+
+        `indices` gives each token's position in SGLang's host pool.
+        """
         if len(indices) != num_pages * self.page_tokens:
             raise InvalidArgument(
                 f"{len(indices)} slots for {num_pages} pages of {self.page_tokens} tokens"
@@ -115,15 +118,15 @@ class Pages:
         return [pieces[first : first + step] for first in range(0, len(pieces), step)]
 
     def whole(self, flags: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-        """Takes one flag per block, and returns for each page whether all its flags are set."""
+        """Turns per-block results into per-page results. A page is True if all its blocks are."""
         return np.asarray(flags.reshape(-1, self.split).all(axis=1))
 
 
 def restorable(held: npt.NDArray[np.bool_], window: int | None) -> npt.NDArray[np.bool_]:
     """Returns, for each page, whether a cache hit can end with that page.
 
-    The `held` array marks the stored pages. A hit needs its last `window` pages to be stored, or
-    all of its pages if `window` is None.
+    `held[i]` says whether page i is stored. With full attention (`window=None`), a hit needs all
+    its pages. With a sliding window, it needs only the last `window` pages.
     """
     ends = np.arange(1, len(held) + 1)
     last_gap = np.maximum.accumulate(np.where(held, 0, ends))

@@ -19,7 +19,11 @@ _ACTIVATION_DTYPES: Final = (
 
 
 def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
-    """Returns the server arguments that can affect the KV, but are set to harmless values."""
+    """Returns the server arguments whose current values leave the KV unchanged.
+
+    It checks only arguments whose effect depends on the value. For example, `load_format` matters
+    only if it quantises the weights.
+    """
     loader = values.get("model_loader_extra_config") or {}
     loader = json.loads(loader) if isinstance(loader, str) else loader
     neutral = {
@@ -34,10 +38,10 @@ def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
     for name in ("dsa_prefill_backend", "dsv4_prefill_backend"):
         # The "flashmla_sparse_q8" backend changes the KV, because it computes attention in FP8.
         neutral[name] = values.get(name) != "flashmla_sparse_q8"
-    # If this flag is unset, the draft model uses the target model's setting.
+    # By default the draft model uses the target's W4A4 setting, so repeating it changes nothing.
     draft = "speculative_enable_w4a4_mxfp4_megamoe"
     neutral[draft] = values.get(draft) == values.get("enable_w4a4_mxfp4_megamoe")
-    # CPU experts change the KV only if `kt_weight_path` gives them different weights.
+    # Moving MoE experts to the CPU changes the KV only if they use separate weight files there.
     neutral["kt_num_gpu_experts"] = values.get("kt_weight_path") is None
     return {name for name, is_neutral in neutral.items() if is_neutral}
 
@@ -45,16 +49,17 @@ def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
 def separating_by_model(
     values: Mapping[str, Any], model: Callable[[], Mapping[str, Any]]
 ) -> set[str]:
-    """Returns the server arguments that usually leave the KV unchanged but affect this model's KV.
+    """Returns the server arguments that change the KV of this particular model.
 
-    Only arguments that are set are returned.
+    For example, the attention backend is harmless for most models, but not for Gemma with images.
+    Arguments that the user has not set are left out.
     """
     found = set()
     # In Gemma, only some backends, such as Triton, let image tokens attend to later tokens.
     backends = set(filter(values.get, ("attention_backend", "prefill_attention_backend")))
     if backends and "gemma" in model()["model_type"] and model().get("vision_config"):
         found |= backends
-    # The tokenizer affects an Engram model's KV, because its layers build a token table from it.
+    # Engram layers build a lookup table from the tokenizer, so another tokenizer changes the KV.
     if values["tokenizer_path"] not in (None, values["model_path"]) and "engram" in str(model()):
         found.add("tokenizer_path")
     return found
@@ -64,7 +69,7 @@ def _names(*texts: str) -> frozenset[str]:
     return frozenset(" ".join(texts).split())
 
 
-# The effect of these arguments is already covered by the weight fingerprint or the block names.
+# Block keys already depend on these server arguments, through weights.py or pages.py.
 KEYED: Final = _names("""
     attn_cp_size attn_dp_size c128_page_size context_length dcp_size disable_hybrid_swa_memory
     dtype enable_dp_attention enable_dsa_cache_layer_split hicache_mem_layout
@@ -74,9 +79,9 @@ KEYED: Final = _names("""
     weight_version
 """)
 
-# Servers must agree on these arguments to share KV, since they may change it beyond rounding.
-# `enforce_shared_experts_fusion` is listed because it can quantise the shared expert (with Quark).
-# `enable_waterfill` is listed because it turns on `enforce_shared_experts_fusion`.
+# These arguments can change the KV, so two servers share KV only if they use the same values.
+# `enforce_shared_experts_fusion` can change the KV: in Quark models it may quantise an expert.
+# `enable_waterfill` can change the KV, because it turns on `enforce_shared_experts_fusion`.
 SEPARATING: Final = _names("""
     cp_kv_layout custom_weight_loader debug_tensor_dump_input_file decrypted_config_file
     decrypted_draft_config_file deepep_dispatcher_output_dtype disable_fast_image_processor
@@ -114,7 +119,7 @@ _INERT: Final = _names(
     node_rank numa_node pre_warm_nccl sleep_on_idle soft_watchdog_timeout use_ray
     watchdog_timeout
     """,
-    # Front-end arguments need no hashing, since they only affect tokens, which are hashed anyway.
+    # API server arguments do not change the KV that the model computes for given tokens.
     """
     admin_api_key allow_auto_truncate api_key asr_max_buffer_seconds asr_max_concurrent_sessions
     batch_notify_size chat_template checkpoint_prepare_on_startup completion_template
@@ -220,7 +225,7 @@ _INERT: Final = _names(
     num_reserved_decode_tokens optimistic_prefill_attempts pdmux_config_path sm_group_num
     """,
     # The way in which weights are fetched, verified or exported does not change the KV.
-    # Weights from another process cannot be hashed, so the "weights" option must name them.
+    # If weights come from another process, the user must identify them with the "weights" option.
     """
     checkpoint_engine_wait_weights_before_ready delete_ckpt_after_loading download_dir
     engine_info_bootstrap_port model_checksum modelexpress_config modelopt_checkpoint_save_path
@@ -235,7 +240,7 @@ _INERT: Final = _names(
     """,
 )
 
-# These arguments influence how KV is computed, but change it by rounding at most.
+# These arguments cause only rounding differences in the KV, so they do not prevent sharing it.
 # These arguments were classified by reading SGLang's source, and have not been tested.
 _REASONED: Final = _names(
     # These arguments only choose where weights and lookup tables are kept, so the KV is unchanged.
@@ -246,13 +251,13 @@ _REASONED: Final = _names(
     paged_experts_enable_disk paged_experts_host_memory_gb paged_experts_num_resident
     ple_offload_backend ple_offload_dir ple_offload_embedding shared_experts_dwdp_size
     """,
-    # Batching tokens differently or chunking attention changes the KV by rounding at most.
+    # Batch sizes and chunk sizes cause only rounding differences in the KV.
     """
     chunked_prefill_size disable_chunked_prefix_cache enable_dynamic_chunking enable_mixed_chunk
     enable_single_batch_overlap enable_two_batch_overlap max_prefill_tokens
     tbo_token_distribution_threshold
     """,
-    # CUDA graphs and torch.compile run the same maths, so they change the KV by rounding at most.
+    # CUDA graphs and torch.compile run the same maths, so they cause only rounding differences.
     """
     cuda_graph_backend_decode cuda_graph_backend_prefill cuda_graph_bs_decode
     cuda_graph_bs_prefill cuda_graph_config cuda_graph_max_bs_decode cuda_graph_max_bs_prefill
@@ -262,7 +267,7 @@ _REASONED: Final = _names(
     enable_cudagraph_gc enable_profile_cuda_graph enable_torch_compile
     enable_torch_compile_debug_mode torch_compile_max_bs
     """,
-    # The all-reduce implementation only reorders a sum, so it changes the KV by rounding at most.
+    # All-reduce implementations add in different orders, which causes only rounding differences.
     """
     boundary_reduction disable_aiter_allreduce_fusion_in_decode
     disable_aiter_allreduce_fusion_in_prefill disable_custom_all_reduce
@@ -270,14 +275,14 @@ _REASONED: Final = _names(
     enable_nccl_nvls enable_symm_mem enable_torch_symm_mem
     enforce_disable_flashinfer_allreduce_fusion flashinfer_allreduce_fusion_backend
     """,
-    # Parallelism arguments need no hashing, because block names already identify each rank's shard.
+    # Servers may differ in these parallelism arguments, as block names say which shard they hold.
     """
     cp_strategy dcp_comm_backend dcp_replicate_q_proj disable_attn_tp_gather
     enable_attn_tp_input_scattered enable_cp_decode_attn_tp enable_dense_mlp_attn_tp
     enable_layernorm_sp enable_prefill_cp enable_shared_experts_attn_tp layernorm_sp_min_tokens
     moe_dense_tp_size moe_dp_size shared_experts_tp_size
     """,
-    # Kernel choice, fusion, tiling and intermediate precision change the KV by rounding at most.
+    # These arguments choose and tune kernels, which causes only rounding differences in the KV.
     """
     bf16_gemm_backend disable_flashinfer_autotune dsa_paged_mqa_logits_backend dsa_topk_backend
     dsa_triton_union enable_amd_monokernel enable_dsa_fused_indexer
@@ -289,7 +294,7 @@ _REASONED: Final = _names(
     triton_attention_split_tile_size
     """,
     # These arguments select the attention kernel.
-    # Kernels with different page formats never share KV, because block names include the format.
+    # A kernel never loads pages in the wrong format, because block names include the page format.
     # For Gemma with images, the attention kernel changes the KV (see `separating_by_model`).
     """
     attention_backend decode_attention_backend device dsa_decode_backend
@@ -301,7 +306,7 @@ _REASONED: Final = _names(
     _moe_runner_backend_explicitly_set enable_megamoe_for_layernorm_sp fp4_gemm_runner_backend
     fp8_gemm_runner_backend fuseep_mode moe_a2a_backend moe_ascend_ops_config moe_runner_backend
     """,
-    # Expert placement and dispatch do not change which experts run, so the KV can be shared.
+    # These arguments decide where MoE experts run, but each token still gets the same experts.
     """
     deepep_config deepep_mode deepep_v2_mode disable_flashinfer_cutlass_moe_fp4_allgather
     disable_shared_experts_fusion elastic_ep_backend elastic_ep_initial_size
@@ -313,14 +318,14 @@ _REASONED: Final = _names(
     """,
     # These arguments set the thread counts for experts that KTransformers runs on the CPU.
     "kt_cpuinfer kt_threadpool_count",
-    # The timing and rounding of recurrent-state snapshots do not prevent sharing KV.
+    # These arguments only decide when SGLang snapshots a Mamba state, and how the state is rounded.
     """
     decode_state_free_radix_default disable_mamba_decode_tracking
     enable_mamba_cache_stochastic_rounding hybrid_cache_checkpoints_level
     mamba_cache_philox_rounds mamba_max_states_per_path mamba_radix_cache_strategy
     mamba_track_interval uses_mamba_radix_cache
     """,
-    # ReplaySSM computes the same recurrent state, only later, so the KV can be shared.
+    # SGLang's ReplaySSM mode only delays updates of the recurrent state. The result is the same.
     "enable_linear_replayssm enable_linear_replayssm_spec linear_replayssm_cache_len",
     # These arguments control the LoRA adapter slots, and select the LoRA kernel.
     """
@@ -329,14 +334,14 @@ _REASONED: Final = _names(
     max_device_loras max_host_loras max_loaded_loras max_lora_chunk_size max_lora_rank
     max_loras_per_batch
     """,
-    # These arguments disable parts of a multimodal model, which leaves the KV of text unchanged.
+    # Turning off parts of a multimodal model does not change the KV of text tokens.
     "disable_multimodal enable_multimodal encoder_only language_model_only language_only",
-    # The tokenizer needs no hashing, since token ids are hashed. Engram models are an exception.
+    # For most models the tokenizer can be ignored, because block keys are computed from token ids.
     "tokenizer_mode tokenizer_path",
-    # `trust_remote_code` only permits the model's own code to run, so it needs no hashing.
+    # `trust_remote_code` only permits the model's own code to run, so it does not change the KV.
     "trust_remote_code",
     # These arguments control how draft tokens are proposed and verified.
-    # Drafting does not change the target model's KV, which that model always computes itself.
+    # The target model computes its own KV for every token, so drafting does not change that KV.
     """
     _speculative_draft_quantization_explicitly_set
     _speculative_moe_runner_backend_explicitly_set speculative_accept_threshold_acc

@@ -11,9 +11,9 @@ from typing import Final
 from kvstore.integrations.releases import variable_names
 
 # Servers must agree on these variables to share KV.
-# Variables that fake results, load other code or requantise the model change the KV.
-# Variables that skip attention or alter the page layout or the model's input change the KV.
-# Deterministic inference is listed because KV from other servers would break its guarantee.
+# Some SGLang variables change the KV by faking results, loading other code or requantising.
+# Some SGLang variables change the page layout or the model's input, or skip part of attention.
+# A server in deterministic mode must not load KV from ordinary servers, or its output could vary.
 SEPARATING: Final = variable_names(
     "SGLANG_",
     """
@@ -52,7 +52,7 @@ SEPARATING: Final = variable_names(
 )
 
 # Paths, addresses, logging, limits, scheduling and equivalent kernels do not change the KV.
-# NVFP4 dispatch does the same quantisation at a different point, so the KV is unchanged.
+# MOE_NVFP4_DISPATCH is harmless, because it only changes when activations are quantised.
 NEUTRAL: Final = variable_names(
     "SGLANG_",
     """

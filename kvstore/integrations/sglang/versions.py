@@ -10,7 +10,7 @@ from typing import Final
 
 from kvstore.integrations.releases import Releases, minor_of
 
-# For compatibility, this SGLang release uses the same namespace as it did in kvstore 0.3.0.
+# Block keys for SGLang 0.5.23 are the same as in kvstore 0.3.0, so old caches stay usable.
 _OLDEST: Final = (0, 5, 23)
 
 

@@ -31,15 +31,15 @@ from kvstore.integrations.weights import Identity, identity_of, model_name, sett
 
 _log = logging.getLogger("kvstore.sglang")
 _ADVICE: Final = 'name the weights yourself, by "weights" in the backend\'s extra config'
-# This dict detects when the weights were updated but the "weights" option still has its old value.
+# This dict lets `identify` refuse a "weights" name that was already used before a weight update.
 _updates_by_name: dict[str, int] = {}
 
 
 def identify(named: str) -> tuple[str, Identity]:
     """Returns the model's name, and a hash of the weights, the SGLang release and the settings.
 
-    The `named` argument is the user's name for the weights. If it is not empty, it is hashed
-    instead of the weight files. Raises InvalidArgument.
+    A user can identify the weights with the "weights" option, which is passed as `named`. That text
+    is then hashed instead of the weight files. Raises InvalidArgument.
     """
     of_server, weights = _of_server(), served_weights()
     more, details = list(weights.settings.items()), dict[str, str]()
@@ -105,7 +105,7 @@ def _folder(path: str, revision: str | None, download_dir: str | None) -> Path:
 
     where = {"revision": revision, "cache_dir": download_dir, "local_files_only": True}
     try:
-        # `ignore_patterns` accepts an incomplete snapshot, since SGLang downloads only some files.
+        # SGLang downloads only some of a model's files, so tell Hugging Face not to require any.
         return Path(snapshot_download(path, ignore_patterns="*", **where))
     except (OSError, ValueError) as error:
         raise InvalidArgument(f"the files of {path} are not found ({error}); {_ADVICE}") from error

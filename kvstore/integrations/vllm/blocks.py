@@ -147,9 +147,10 @@ def storage_summary(vllm_config: Any, kv_cache_config: Any) -> str:
 
 
 def layers_by_spec(kv_cache_config: Any) -> list[tuple[int, Layer, list[str]]]:
-    """Returns (page table index, KV format, layer names) for each KV group of the store.
+    """Sorts the layers into groups whose KV is stored together.
 
-    Layers that share a page table but differ in format go into separate groups.
+    The layers of a group share one vLLM page table and one KV format. Returns (page table index, KV
+    format, layer names) for each group.
     """
     found = []
     for table, group in enumerate(kv_cache_config.kv_cache_groups):
@@ -167,10 +168,10 @@ def describe(
     num_pages: int,
     replicas: Callable[[], dict[tuple[str, int], int]] = dict,
 ) -> tuple[KVGroup, list[Any]]:
-    """Returns a `KVGroup` that describes the layers, and a view of each layer's KV memory.
+    """Describes a group of layers to the store.
 
-    The views are passed to `register_groups`. The `replicas` callback says how many ranks share
-    each KV head (see `internals.head_replicas`).
+    Returns their format and a view of each layer's KV memory. Pass the views to `register_groups`.
+    `replicas()` must say how many ranks hold a copy of each KV head (`internals.head_replicas`).
     """
     kind: Any = each.kind
     spec, window = each.spec, each.window_tokens
@@ -213,8 +214,8 @@ def _copies(
 ) -> int:
     """Returns how many tensor-parallel ranks hold identical KV for these layers.
 
-    The number cannot be derived from the model's configuration, because some layers may have more
-    KV heads than the configuration states.
+    Some layers have more KV heads than the model's configuration states. The answer therefore comes
+    from the loaded layers, through `replicas()`.
     """
     if getattr(spec, "num_kv_heads", 0) != 1:
         return 1
@@ -222,7 +223,11 @@ def _copies(
 
 
 def _has_plain_heads(spec: Any, view: torch.Tensor) -> bool:
-    """Returns whether a page holds equally sized K and V per head and token, and no scales."""
+    """Returns whether the pages use the ordinary attention format.
+
+    In that format, each token has one K and one V per head, of equal size. There are no
+    quantisation scales.
+    """
     return bool(
         internals.is_unscaled(spec)
         and spec.head_size_v == spec.head_size
@@ -234,8 +239,8 @@ def _has_plain_heads(spec: Any, view: torch.Tensor) -> bool:
 def _total_heads(vllm_config: Any, spec: Any) -> int:
     """Returns the number of distinct KV heads across all tensor-parallel ranks.
 
-    If the configuration does not reveal whether heads are replicated, they are assumed to be
-    distinct. That may store duplicates, but never loads wrong KV.
+    Ranks may hold copies of the same head, and the configuration does not always show that. When in
+    doubt, every head counts as distinct. This may waste space, but never loads wrong KV.
     """
     models, speculation = [vllm_config.model_config], vllm_config.speculative_config
     if internals.draft_keeps_kv(vllm_config):

@@ -42,8 +42,8 @@ class Lookups:
 class Chain:
     """Consecutive chunks of a prompt that are to be saved.
 
-    `rows` gives their positions in vLLM's CPU tier. `names` holds their names, preceded by the
-    names of earlier chunks in the prompt.
+    `rows` says where each chunk is in vLLM's CPU tier. `names` may be longer than `rows`. It then
+    starts with the prompt's earlier chunks, which are not saved again.
     """
 
     names: Sequence[bytes]
@@ -95,15 +95,18 @@ class Chunks:
     # ---- lookup
 
     def name_prompt(self, salt: bytes, names: Sequence[bytes]) -> None:
-        """Reports all chunks of a prompt to the store's adaptive eviction policy.
+        """Tells the store's adaptive eviction policy which chunks make up a prompt.
 
-        The store's lookups show only part of a prompt, because vLLM skips the chunks in its own
-        caches.
+        vLLM does not look up the chunks that it has cached itself. From lookups alone, the policy
+        would therefore see only part of the prompt.
         """
         self._store._name_prompt(self._keys([_salted(salt, name) for name in names]))
 
     def lookup(self, lookups: Lookups, name: bytes) -> bool | None:
-        """Returns whether the chunk is stored, or None until `flush` and `poll` have found out."""
+        """Returns whether the chunk is stored, or None while the answer is pending.
+
+        The first call only queues the query. `flush` sends it, and `poll` collects the answer.
+        """
         if name not in lookups.held:
             lookups.held[name] = None
             self._unasked.append((lookups, name))
@@ -210,7 +213,7 @@ class Chunks:
             job.lookups.held.update(zip(job.names, came, strict=True))
             loaded = [name for name, ok in zip(job.names, came, strict=True) if ok]
             # If a hit does not fit into vLLM's CPU tier, vLLM keeps evicting and reloading it.
-            # To prevent endless reloading, a request may load each chunk at most twice.
+            # Report a chunk as missing after its second load, or vLLM could reload it forever.
             job.lookups.held.update(dict.fromkeys(job.lookups.loaded.intersection(loaded), False))
             job.lookups.loaded.update(loaded)
         ok = not job.raised and all(result.ok for result in results)
@@ -232,7 +235,7 @@ class Chunks:
         return [self._end(job) for job in jobs]
 
     def close(self) -> None:
-        """Waits for running jobs, closes the store, and releases the CPU tier's memory."""
+        """Waits for running jobs, closes the store, and drops the reference to vLLM's memory."""
         self.wait()
         self._store.close()
         self._rows = np.empty((0, 0), np.uint8)

@@ -79,7 +79,11 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     @property
     def has_unordered_loads(self) -> bool:
-        """Asks vLLM not to reuse a page while a queued step may write it (see queued_steps.py)."""
+        """Tells vLLM that loads may overtake the engine steps that are queued on the GPU.
+
+        A queued step could then overwrite loaded KV. To prevent that, vLLM reuses a freed page only
+        after the steps that write it have finished (see queued_steps.py).
+        """
         return bool(self._kv_transfer_config.is_kv_consumer)
 
     @classmethod
@@ -101,7 +105,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
         with internals.starting(VLLM):
-            # Call this API once now, so that an incompatible vLLM fails at startup.
+            # Try out vLLM's block pool now, so that an incompatible vLLM fails at startup.
             internals.pool_is_empty(gpu_block_pool)
         self._scheduler.block_pool = gpu_block_pool
         if self._scheduler.events:
@@ -126,7 +130,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
                 internals.free_unread_pages(self, table, request)
                 tables = internals.page_tables(self, request)
             load = self._scheduler.allocated(request, tables, num_external_tokens)
-            # The load may still fail, so keep other requests from hitting these pages in vLLM.
+            # A synchronous load may still fail, so remove its pages from vLLM's prefix cache.
             if self._sync:
                 first = min(span.first for span in load.all_spans())
                 internals.uncache_pages(self, set(tables[0][first:]))
@@ -154,7 +158,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         return self._scheduler.events.take() if self._scheduler.events else ()
 
     def has_pending_push_work(self) -> bool:
-        """Returns True while any rank is still saving, so that an idle engine keeps stepping.
+        """Returns True to keep an idle engine stepping, for example while a rank is still saving.
 
         A True result also keeps the engine from entering sleep mode.
         """

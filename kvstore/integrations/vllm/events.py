@@ -32,8 +32,9 @@ _log = init_logger("vllm.kvstore")
 _MEDIA: Final = {DRAM: MEDIUM_CPU, SSD: MEDIUM_STORAGE}
 _LOCAL: Final = "LOCAL"
 _POLL_S: Final = 0.1
-_BUSY_S: Final = 1.0  # An idle engine keeps stepping for at most this long to publish events.
-# Limit the blocks per `_Run`, because it stays in memory until its last block is dropped.
+# An engine publishes events only when it steps, so keep an idle one stepping for up to a second.
+_BUSY_S: Final = 1.0
+# Event data is kept in batches of 32 blocks. Larger ones would let one block hold too much memory.
 _RUN_BLOCKS: Final = 32
 
 
@@ -84,7 +85,11 @@ class _Run:
 
 @dataclass(frozen=True, slots=True)
 class _Moved:
-    """Consecutive blocks that were saved or loaded. `spans` has one entry per pipeline stage."""
+    """Consecutive blocks that were saved or loaded.
+
+    Each pipeline stage stores its own layers of these blocks, so `spans` lists the blocks for every
+    stage.
+    """
 
     run: _Run
     keys: kvstore.Keys
@@ -144,7 +149,7 @@ class SaveEvents:
         """Does nothing, because this class publishes no events for loads."""
 
     def on_cleared(self) -> None:
-        """Does nothing, because saves are not published again after a prefix cache reset."""
+        """Does nothing. This class reports each save once, even if vLLM resets its prefix cache."""
 
     def on_new_weights(self) -> None:
         """Does nothing, because published saves are never retracted."""
@@ -163,18 +168,16 @@ class SaveEvents:
 class HostEvents(SaveEvents):
     """Publishes events for the blocks that are stored on the engine's own host.
 
-    1. The scheduler's thread queues the blocks of each load and save.
-    2. A background thread polls the blocks' tiers, and turns changes into events.
-    3. The scheduler's thread collects the events with `take`.
-
-    Step 2 creates no events until step 3 has run, so they cannot pile up in an idle engine.
+    The scheduler's thread queues the blocks of each load and save. A background thread asks the
+    nodes which tier holds those blocks, and turns changes into events. The scheduler's thread
+    collects the events with `take`.
     """
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, link: Link) -> None:
         super().__init__(vllm_config, kv_cache_config, link)
         self._thread: threading.Thread | None = None
         self._wake = threading.Event()
-        # The lock guards `_ready` and the fields below, except `_busy_until`.
+        # `_lock` guards `_ready`, `_moved`, and the flags and counters below.
         self._lock = threading.Lock()
         self._moved: list[_Moved] = []
         self._cleared = self._outdated = self._closed = False
@@ -195,7 +198,11 @@ class HostEvents(SaveEvents):
         self._add(self._runs(request, move))
 
     def on_cleared(self) -> None:
-        """Discards pending events, and republishes all blocks after vLLM's AllBlocksCleared."""
+        """Publishes all blocks again after vLLM has reset its prefix cache.
+
+        vLLM's AllBlocksCleared event makes routers forget this engine's blocks, although the store
+        still has them. Events from before the reset are discarded.
+        """
         with self._lock:
             self._ready, self._cleared = [], True
         self._add([])
@@ -219,7 +226,7 @@ class HostEvents(SaveEvents):
     def take(self) -> list[Any]:
         with self._lock:
             ready, self._ready = self._ready, []
-        # The polling thread pauses while events are queued, so wake it now that they are taken.
+        # The background thread holds back new events until the queue is empty, so wake it now.
         if ready:
             self._busy_until = time.monotonic() + _BUSY_S
             self._add([])
@@ -228,8 +235,8 @@ class HostEvents(SaveEvents):
     def busy(self) -> bool:
         """Returns whether the engine should keep stepping in order to publish more events.
 
-        Once the engine is idle, new events wait for its next step. Stepping just for them would be
-        unsafe, because the engine may be entering sleep mode.
+        An event never wakes an engine that has already stopped stepping, because that engine may be
+        entering sleep mode. The event waits for the next step.
         """
         with self._lock:
             more = bool(self._ready) or self._done < self._asked
@@ -288,18 +295,19 @@ class HostEvents(SaveEvents):
                 _log.warning(
                     'the store publishes no KV events; try "kv_events": "saves": %s', error
                 )
+        # An idle engine collects no events. So that they cannot pile up, wait for an empty queue.
         events = [] if self._ready else list(_events_of(blocks.take_changes()))
         with self._lock:
             self._ready += [] if self._cleared else events
-            # Mark only earlier poll requests as done, so that newer ones get another poll.
+            # If the scheduler asked for another poll during this one, that request stays pending.
             self._done = asked
 
 
 def _blocks_of(moved: _Moved, keys: GroupKeys) -> Iterator[Block]:
     """Yields the transferred blocks from last to first.
 
-    `HostBlocks` drops its oldest entries first, so this order makes it drop a prompt's suffix
-    before the prefix.
+    Only a limited number of blocks are tracked for events, and the oldest entry is forgotten first.
+    With this order, the end of a prompt is forgotten before its prefix.
     """
     count = len(moved.run.hashes) - 1
     shards = [b""] * count

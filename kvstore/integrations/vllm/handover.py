@@ -23,7 +23,7 @@ class Handover:
 
     announces: bool = False  # If true, this engine prefills and another engine decodes.
     node: str = ""  # `node` is the preferred destination of the request's blocks.
-    # If true, the router asked for a handover through kvstore by setting "kvstore_node".
+    # `directed` is true if the router set "kvstore_node", to send the KV through kvstore.
     directed: bool = False
     handed: bool = False  # If true, a prefill engine has already computed the prompt.
     awaited: int = 0  # `awaited` is the number of tokens that the prefill engine promised to store.
@@ -61,18 +61,17 @@ def announcement(
 ) -> dict[str, Any] | None:
     """Returns the `kv_transfer_params` of the prefill engine's response.
 
-    The router forwards only these parameters to the decode engine, so they include the request's
-    token `limits`. If the KV will not be stored, `trouble` gives the reason.
-
-    Inside a MultiConnector (`alone=False`), only the "kvstore_" fields are returned, because vLLM
-    crashes if two connectors set the same field.
+    They tell the decode engine how many tokens to expect in the store. If the KV will not be
+    stored, `trouble` gives the reason. Returns None if another connector transfers the KV.
     """
     own: dict[str, Any] = {"kvstore_tokens": tokens, "kvstore_namespace": namespace}
     if lora:
         own["kvstore_lora"] = lora
     if trouble:
         own |= {"kvstore_tokens": 0, "kvstore_trouble": trouble}
+    # In a MultiConnector, return only kvstore's fields. vLLM crashes if a field is set twice.
     if not alone:
         return own if handover.directed else None
     usual = {"do_remote_prefill": True, "do_remote_decode": False, "remote_engine_id": engine}
+    # The router forwards only this reply to the decode engine, so add the request's token limits.
     return usual | own | limits

@@ -26,7 +26,7 @@ from kvstore.integrations.splits import PendingSplitMatch
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.blocks import is_plain_attention
 
-# Each entry pairs the index of a vLLM page table with a KV group of the store.
+# `Groups` has one entry per group of layers: (index of its vLLM page table, its KV format).
 Groups = Sequence[tuple[int, kvstore.KVGroup]]
 
 
@@ -55,8 +55,8 @@ class Rules:
             for i, group in enumerate(groups)
             if any(layer.foreign for layer in internals.named_layers(group).values())
         }
-        # Generated tokens are not always reusable, as decode and prefill may compute different KV.
-        # For unknown layer types, save generated tokens only if vLLM itself would cache them.
+        # With some layer types, decode and prefill compute different KV for the same token.
+        # For unknown layer types, save generated tokens only if vLLM's prefix cache is enabled.
         self.saves_answers = not self._foreign or vllm_config.cache_config.enable_prefix_caching
 
     def pages_to_save(
@@ -64,8 +64,9 @@ class Rules:
     ) -> list[int]:
         """Returns the page of each block in `blocks`, or 0 for a block that should not be saved.
 
-        Saving every sliding window would take several times as much space with DeepSeek-V4. Layer
-        types that kvstore does not know therefore save only the windows that vLLM itself caches.
+        Normally every block is saved. The exception is a sliding-window layer of a type that
+        kvstore does not know. There, only the windows that vLLM itself caches are saved. With
+        DeepSeek-V4, saving them all would take several times the space.
         """
         pages = pages[blocks.start : blocks.stop]
         if table not in self._foreign or group.kind != "window":
@@ -84,14 +85,17 @@ class Rules:
 
 
 def spans_of(group: int, first: int, pages: Sequence[int]) -> Iterator[Span]:
-    """Cuts `pages` at each of vLLM's null pages (0), and yields a `Span` for each piece."""
+    """Yields the ranges of consecutive blocks in `pages`, skipping vLLM's null page (0)."""
     edges = np.flatnonzero(np.diff(np.array(pages, bool), prepend=False, append=False))
     for start, stop in edges.reshape(-1, 2).tolist():
         yield Span(group, first + start, pages[start:stop])
 
 
 def without_null_pages(spans: Sequence[Span]) -> list[Span]:
-    """Removes null pages from the spans. vLLM uses them for blocks that the request never reads."""
+    """Drops the blocks that the request never reads from the list of blocks to load.
+
+    vLLM marks such a block by giving it the null page (0).
+    """
     return [
         Span(
             run.group,
@@ -115,7 +119,10 @@ def tail_spec(spec: kvstore.BlockSpec, step: int) -> kvstore.BlockSpec:
 
 
 def with_tail(keys: kvstore.Keys, tail: kvstore.Keys, length: int) -> kvstore.Keys:
-    """Pads `keys` to `length` entries by repeating the partial block's key, `tail`."""
+    """Appends `tail`, the key of a prompt's partial last block, until there are `length` keys.
+
+    Layers with different block sizes look for that key at different positions, so it is repeated.
+    """
     array = np.concatenate([keys.array, tail.array.repeat(length - len(keys), axis=0)])
     return kvstore.Keys(array, keys.version, keys.namespace_id)
 
@@ -123,9 +130,9 @@ def with_tail(keys: kvstore.Keys, tail: kvstore.Keys, length: int) -> kvstore.Ke
 def match_tails(store: kvstore.Store, tails: kvstore.Keys, unit: int) -> kvstore.PendingMatch:
     """Starts looking up partial blocks, so that a hit can end inside a block.
 
-    The store only looks up multiples of `unit` tokens, so each key is repeated as padding. If there
-    are too many keys for one batch, the earliest are dropped.
+    If there are too many keys for one batch, only the last ones are looked up.
     """
+    # The store only looks up whole blocks, so repeat each key to fill a block in every KV group.
     repeats = unit // store.spec.block_tokens
     last = tails.array[-(_core.BATCH_BLOCKS_MAX // repeats) :]
     keys = kvstore.Keys(last.repeat(repeats, axis=0), tails.version, store.spec.namespace_id)
@@ -145,7 +152,7 @@ class Hits:
         num_tails: int,
     ) -> None:
         self._rules, self._groups, self.blocks = rules, groups, blocks
-        # `_tails[group][i]` is nonzero if the store has a partial block ending at token i * step.
+        # For each KV group, `_tails` says at which possible hit lengths a partial block is stored.
         # A nonzero value in `_tails` is the tensor-parallel size at which the block was saved.
         self._tails = []
         for number, (table, group) in enumerate(groups):
@@ -194,7 +201,10 @@ class Hits:
         return min(runs, default=0)
 
     def spans(self, tokens: int, tables: Sequence[Sequence[int]], computed: int) -> list[Span]:
-        """Returns the spans to load for a hit of `tokens`. A partial block gets its own span."""
+        """Returns the block ranges to load for a hit of `tokens` tokens.
+
+        A partial last block gets a range of its own.
+        """
         if tokens % self._rules.unit == 0:
             return without_null_pages(self.blocks.spans(tokens, tables, computed=computed))
         spans = []
@@ -210,9 +220,12 @@ class Hits:
         return without_null_pages(spans)
 
     def shard_keys(self, chain: kvstore.Keys, computed: int, limit: int) -> npt.NDArray[np.uint8]:
-        """Returns the keys of all ranks' shards for the full blocks of the longest hit."""
+        """Returns the keys to prefetch for the longest hit.
+
+        Each TP rank's share of a block has its own key. A partial last block is left out.
+        """
         tokens = self.in_blocks(computed=computed, limit=limit)
-        # Dummy page tables are enough, because only the block positions are needed.
+        # `spans` requires page tables, but no pages are loaded here, so pass dummy ones.
         numbers = [range(tokens)] * len(self._groups)
         keys = [np.empty((0, chain.array.shape[1]), np.uint8)]
         for span in self.blocks.spans(tokens, numbers, computed=computed):
