@@ -53,8 +53,10 @@ class Remote:
         self.warn_of_salt()
 
     def warn_of_salt(self) -> None:
-        """Warns once if the secret salt was sent unencrypted to a server of an old release. Any
-        call may cause that, because the client connects to nodes lazily.
+        """Warns once if the secret salt of the block hashes was sent unencrypted.
+
+        That happens when the client connects to a server of an old release. The client connects to
+        nodes on demand, so the store repeats this check on later calls.
         """
         if self._salted is not None and self._salted.salt_sent():
             self._salted = None

@@ -35,7 +35,7 @@ from kvstore.transfer import Transfer, Transfers
 from kvstore.types import Status
 
 WRITER_SIZES: Final = (1, 2, 4, 8, 16)
-# This cap on sliding-window and recurrent-state keys keeps a lookup to about 1 ms.
+# To keep a lookup near 1 ms, check only about 16K keys of sliding-window or recurrent layers.
 _SUFFIX_KEYS_MAX: Final = 16384
 _TOKENS_MAX: Final = 1 << 62
 
@@ -43,11 +43,13 @@ KeyArray = npt.NDArray[np.uint8]
 
 
 class GroupMatch:
-    """Records which blocks of each KV group were cached. They may be evicted before the load.
+    """The result of a lookup, which says which of a prompt's blocks are cached in each KV group.
 
-    `answered` is false if the store was unreachable, which counts as a miss. `disk_tokens` is the
-    number of matched tokens that were only on an SSD. A repeated match (`again=True`) does not
-    report `disk_tokens`.
+    The blocks are not leased, so the store may evict them before they are loaded.
+
+    `answered` is false if the store was unreachable. Every block then counts as a miss.
+    `disk_tokens` is the number of matched tokens that were only on an SSD. It is 0 for a repeated
+    lookup (`again=True`).
     """
 
     __slots__ = ("_keys", "_writers", "answered", "disk_tokens")
@@ -56,29 +58,30 @@ class GroupMatch:
         self, keys: GroupKeys, writers: list[npt.NDArray[np.uint16]], answered: bool
     ) -> None:
         self._keys = keys
-        # `_writers[group][block]` is the TP size at which the block is cached, or 0 on a miss.
+        # `_writers[group][block]` is how many TP ranks the block is split across, or 0 on a miss.
         self._writers = writers
         self.answered = answered
         self.disk_tokens = 0
 
     def writers(self, group: int) -> npt.NDArray[np.uint16]:
-        """Returns, for each block of the KV group, the tensor-parallel size at which it is stored.
-        The entry is 0 unless the data of all ranks is cached.
+        """Returns how many TP ranks each block of the KV group was split across when it was saved.
+        The entry is 0 if any rank's share of the block is missing.
         """
         return self._writers[group]
 
     def longest(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
-        """Returns the length in tokens of the longest prefix that is cached in every KV group.
+        """Returns the length in tokens of the longest prefix that is a hit in every KV group.
 
         The result is a multiple of every group's block size. It is 0 if the hit adds nothing to the
         tokens that the engine already has.
 
-        computed: the number of leading tokens whose KV the engine already has. Their blocks need
-            not be cached, except in the first full or latent group, which is matched as a prefix.
-        limit: the largest result allowed. If any group is neither full nor latent, pass less than
-            the prompt's length, because the last token cannot be recomputed from such a hit.
-        lookahead: the number of tokens after the hit whose attention blocks must also be cached,
-            for a draft model whose KV depends on the next token.
+        computed: the number of leading tokens whose KV the engine already has. Most groups need no
+            cached blocks for these tokens. The first full or latent group does, because its search
+            stops at the first miss.
+        limit: the largest result allowed. For a model with a window, chunk or state group, pass
+            less than the prompt's length. Otherwise the engine cannot recompute the last token.
+        lookahead: the number of tokens after the hit whose attention blocks must also be cached.
+            A draft model needs this if its KV depends on the next token.
         """
         unit, groups = self._keys.unit, self._keys.groups
         computed = check_int("computed", computed, 0, _TOKENS_MAX)
@@ -99,7 +102,8 @@ class GroupMatch:
     def spans(
         self, tokens: int, tables: Sequence[Sequence[int]], *, computed: int = 0
     ) -> list[Span]:
-        """Returns the spans to pass to `GroupCache.load` for a hit length from `longest`.
+        """Returns which blocks to load into which pages, for a hit of `tokens` tokens. Get `tokens`
+        from `longest`, and pass the result to `GroupCache.load`.
 
         tables: the request's page table for each group. Only entries that the hit needs are read.
 
@@ -130,7 +134,10 @@ class GroupMatch:
     def _counted_pages(
         self, tokens: int, tables: Sequence[Sequence[int]], computed: int
     ) -> Sequence[int]:
-        """Returns the primary KV group's loaded pages, which the hit statistics count."""
+        """Returns the GPU pages to count as misses if their load fails.
+
+        The hit statistics track only one KV group, so the other groups' pages are left out.
+        """
         size = self._keys.groups[self._keys.primary].block_tokens
         return tables[self._keys.primary][computed // size : tokens // size]
 
@@ -152,7 +159,7 @@ class GroupMatcher:
                 for group in sharded
             )
         ]
-        # Also try this engine's TP size, because kvstore up to 0.4.0 stored KV for every rank.
+        # kvstore 0.4.0 and older saved duplicate KV once per rank, so look for those copies too.
         readable = [keys.spec.world_size, *others]
         self._sizes = [
             list(dict.fromkeys([keys.own_size(number), *(readable if group in sharded else ())]))
@@ -160,13 +167,13 @@ class GroupMatcher:
         ]
         divisions = {(group.kv_heads, group.shards or group.kv_heads) for group in sharded}
         self._mixed_sizes = bool(others) and len(divisions) > 1
-        # The C++ core expects the primary KV group to come first in a match request.
+        # The server finds the prefix in the first KV group listed, so full attention goes first.
         self._order = sorted(range(len(keys.groups)), key=lambda number: number != keys.primary)
 
     def start(
         self, chain: KeyArray, *, again: bool, gaps: bool, counts_hit: bool = True
     ) -> PendingMatch:
-        """Starts a prefix match in the background. Overlong prompts are truncated.
+        """Starts a prefix lookup in the background, for at most the first BATCH_BLOCKS_MAX keys.
 
         By default, the longest hit is recorded in the hit statistics. With `counts_hit=False`, the
         caller must record the hit by calling `count_hit`.
@@ -175,11 +182,13 @@ class GroupMatcher:
         counted = keys.groups[keys.primary].whole_prefix and not again
 
         def ask_again(match: GroupMatch) -> Transfer[GroupMatch] | None:
-            """Retries the lookup with other TP sizes, or returns None if that cannot help.
+            """Repeats the lookup with more TP sizes, or returns None if that cannot help.
 
-            The first lookup assumes that all KV groups were stored at the same TP size, which may
-            be wrong if their head counts differ. The retry fixes the primary group's size, so that
-            the server tries every size for the other groups.
+            Block keys depend on the writer's TP size, which the reader must guess. To save work,
+            the server skips sizes that had no hits in the first KV group. It can thus miss a group
+            that has more KV heads and was split across more ranks.
+
+            The retry lists just one size for the first group, which turns that shortcut off.
             """
             if not self._lacks_sizes(match):
                 return None
@@ -187,7 +196,7 @@ class GroupMatcher:
 
             def joined(rest: GroupMatch) -> None:
                 rest._writers[keys.primary] = match.writers(keys.primary)
-                # Merge in the hits of the first lookup, in case this second lookup has failed.
+                # The retry may have failed, so keep the hits that the original lookup found.
                 for number, row in enumerate(rest._writers):
                     np.copyto(row, match.writers(number), where=row == 0)
                 rest.answered, rest.disk_tokens = match.answered, match.disk_tokens
@@ -234,9 +243,10 @@ class GroupMatcher:
         return transfer
 
     def _lacks_sizes(self, match: GroupMatch) -> bool:
-        """Returns whether to retry the lookup with other tensor-parallel sizes.
+        """Returns whether a second lookup might find a longer hit.
 
-        A retry can help if the primary KV group has a hit for which another group lacks blocks.
+        One KV group may have a hit while another group seems to lack those tokens. The missing
+        blocks may then be stored under a TP size that the server did not try.
         """
         keys = self._keys
         if not self._mixed_sizes or not len(held := np.flatnonzero(match.writers(keys.primary))):
@@ -245,10 +255,11 @@ class GroupMatcher:
         return match.longest() < end or not all(match.writers(i).any() for i in self._order)
 
     def _window(self, number: int) -> int:
-        """Returns the KV group's attention window in blocks, or 0 for full attention.
+        """Returns the length of the KV group's attention window, in units of `spec.block_tokens`.
+        Returns 0 for full attention.
 
-        A margin is added, because a hit ends before the prompt's last token and so needs slightly
-        earlier blocks.
+        A hit stops short of the prompt's last token, so the hit's window also starts a little
+        earlier. The result includes a margin for that.
         """
         group, keys = self._keys.groups[number], self._keys
         tokens = 0 if group.whole_prefix else max(group.window_tokens, 1) + keys.unit
@@ -271,14 +282,15 @@ class GroupMatcher:
         (asked,) = keys.of(chain[: _core.BATCH_BLOCKS_MAX], group, [0], keys.own_size(group))
         hits = min(len(asked), match.longest() // keys.groups[group].block_tokens)
         codes = bytes([Status.OK] * hits + [Status.MISS] * (len(asked) - hits))
-        # A match's result may be collected after the store has been closed.
+        # If the caller has already closed the store, skip the hit statistics.
         with contextlib.suppress(StoreClosed):
             self._native.count_lookup(asked, codes, chain=True, were_read=False)
 
     def _count_incomplete(self, match: GroupMatch, tokens: int) -> None:
-        """Corrects the hit statistics when the usable hit is shorter than the server assumed.
+        """Corrects the hit statistics for blocks that were found but cannot be used.
 
-        The server counts only the primary KV group, but a hit needs the blocks of every group.
+        The server counts hits in only one KV group. For example, it may count 10 full-attention
+        blocks, while the sliding-window group allows a hit of only 6. This reports the other 4.
         """
         keys, group = self._keys, self._keys.primary
         found = int(np.append(match.writers(group) == keys.own_size(group), False).argmin())
@@ -287,10 +299,11 @@ class GroupMatcher:
             self._native.count_unread("incomplete", max(0, lacking))
 
     def _reaches(self, blocks: int) -> list[int]:
-        """Returns how many blocks to search in each KV group, or 0 for no limit.
+        """Returns how much of the prompt to look up in each KV group, where 0 means all of it.
 
-        The search goes backwards from the end of the full-attention hit. The limit keeps lookups of
-        long prompts cheap.
+        Checking every block of a long prompt is slow. Sliding-window and recurrent layers need only
+        the last blocks of a hit. For those layers, the server checks just the end of the cached
+        prefix. Lengths are in units of `spec.block_tokens`.
         """
         keys, size = self._keys, self._keys.spec.block_tokens
         partial = [i for i, group in enumerate(keys.groups) if not group.whole_prefix]
@@ -318,7 +331,7 @@ class PendingMatch:
         self._transfer, self._ask_again = transfer, ask_again
 
     def _follow(self) -> None:
-        """Sends a second match request if the answer to the first may be incomplete."""
+        """Retries the lookup once if it may have missed blocks saved with another TP size."""
         if self._ask_again is not None:
             self._transfer = self._ask_again(self._transfer.wait()) or self._transfer
             self._ask_again = None
@@ -327,13 +340,14 @@ class PendingMatch:
         """Returns whether the match has finished, so that `wait` would not block."""
         if not self._transfer.done():
             return False
-        with contextlib.suppress(KvstoreError):  # `wait` raises the same error later.
+        with contextlib.suppress(KvstoreError):  # A failed lookup raises its error later in `wait`.
             self._follow()
         return self._transfer.done()
 
     def wait(self) -> GroupMatch:
-        """Waits for the match and returns its result. Each of its one or two requests takes at most
-        `match_timeout_s`. Raises the errors of `Store.match_prefix`.
+        """Waits for the lookup and returns its result. Raises the errors of `Store.match_prefix`.
+
+        The lookup may need a second request, so the wait can last up to twice `match_timeout_s`.
         """
         self._follow()
         return self._transfer.wait()

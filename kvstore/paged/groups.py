@@ -48,11 +48,11 @@ _GROUP_TAG: Final = b"kvstore.group.v1"
 
 @dataclass(frozen=True, slots=True)
 class KVGroup:
-    """A set of layers with one kind of KV and one page table. Each pipeline stage has its own
-    groups.
+    """Describes layers that have the same kind of KV and share a page table, like a KV cache group
+    in vLLM. Each pipeline stage has its own groups.
 
-    kind: "full" attention, "latent" (MLA), sliding "window", "chunk" attention, or recurrent
-        "state". Latent KV is the same on all ranks, and is stored once.
+    kind: "full" (full attention), "latent" (MLA), "window" (sliding window), "chunk" (chunked
+        attention) or "state" (recurrent). Latent KV is the same on all ranks, and is stored once.
     window_tokens: the size of the window or chunk, including the current token.
     layers, kv_heads, head_dim, dtype, layout: the geometry of these layers across all ranks, as in
         `BlockSpec`. A group with a geometry and no `layout` can be read at other tensor-parallel
@@ -100,7 +100,9 @@ class KVGroup:
         self.block_spec(1)
 
     def block_spec(self, world_size: int) -> BlockSpec:
-        """Returns a BlockSpec with the shape of one rank's blocks. Its namespace is never used."""
+        """Returns a BlockSpec that describes the shape of one rank's blocks. Its model name is a
+        placeholder, so do not derive keys from it.
+        """
         size: dict[str, Any] = {"block_bytes": self.block_bytes} if self.block_bytes else {}
         return BlockSpec(
             "group",
@@ -116,17 +118,19 @@ class KVGroup:
 
     @property
     def whole_prefix(self) -> bool:
-        """Returns whether a hit needs all of the prefix's blocks in this group."""
+        """Returns whether these layers need the KV of every earlier token, as in full attention."""
         return self.kind in ("full", "latent")
 
     @property
     def head_bytes(self) -> int:
-        """Returns the size of one head's K or V in a block, or 0 if the layout is opaque."""
+        """Returns the bytes of one head's K or V in a block, or 0 if the layout is unknown."""
         return 0 if self.layout else self.block_tokens * self.head_dim * DTYPE_BYTES[self.dtype]
 
     def first_needed(self, tokens: Any) -> Any:
-        """Returns the index of the first block needed for a hit of `tokens` (an int or an
-        array)."""
+        """Returns the index of the first block that the engine needs to resume after `tokens`
+        tokens. For example, sliding-window layers need no blocks from before their window. `tokens`
+        may be an int or an array.
+        """
         if self.kind == "window":
             return np.maximum(tokens - self.window_tokens + 1, 0) // self.block_tokens
         if self.kind == "chunk":
@@ -138,7 +142,8 @@ class KVGroup:
 
 @dataclass(frozen=True, slots=True)
 class GroupSpec(BlockSpec):
-    """The `BlockSpec` of a model with KV groups: `GroupSpec("gemma-3", groups=[...])`.
+    """Describes the blocks of a model with several kinds of KV, such as full and sliding-window
+    attention. Use it in place of a `BlockSpec`: `GroupSpec("gemma-3", groups=[...])`.
 
     `weights`, `adapter`, `rank`, `world_size`, `tenant`, `salt` and `hash` work as in `BlockSpec`.
     The other fields are derived from `groups`, a sequence of `KVGroup`. `block_tokens` is the
@@ -153,7 +158,7 @@ class GroupSpec(BlockSpec):
     layers: int = field(init=False)
     kv_heads: int = field(init=False)
     head_dim: int = field(init=False)
-    # Each key covers this many tokens, the greatest common divisor of the groups' block sizes.
+    # `block_tokens` is the greatest common divisor of the KV groups' block sizes.
     block_tokens: int = field(init=False)
     block_bytes: int | None = field(init=False)
 
@@ -181,8 +186,10 @@ class GroupSpec(BlockSpec):
 
     @property
     def parts(self) -> PartLayout:
-        """Returns how a block is divided into checksummed parts. Where possible, parts align with
-        KV heads, so that a reader at another tensor-parallel size can verify just its own heads.
+        """Returns the layout of a block's parts, each of which has its own checksum.
+
+        A reader with a different TP size may load only some of a block's KV heads. Parts align with
+        heads where possible, so that such a reader can verify what it loads.
         """
         if not self.opaque:
             return self.groups[0].block_spec(self.world_size).parts
@@ -198,10 +205,10 @@ class GroupSpec(BlockSpec):
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Consecutive blocks of one KV group, where `pages[i]` holds block `first + i`.
+    """Names consecutive blocks of one KV group to save or load. `pages[i]` holds block `first + i`.
 
-    writers: for a load, the tensor-parallel size at which each block was stored. `GroupMatch.spans`
-        fills this in. If it is empty, the reader's own size is assumed.
+    writers: how many TP ranks each block was split across when it was saved. Only loads need this,
+        and `GroupMatch.spans` fills it in. By default, the split is assumed to be the reader's own.
     """
 
     group: int
@@ -226,19 +233,23 @@ class GroupKeys:
     def __init__(self, spec: BlockSpec) -> None:
         self.spec = spec
         self.groups = tuple(spec.groups) if isinstance(spec, GroupSpec) else (_only_group(spec),)
-        # A hit must end on a block boundary in every group, so its length is a multiple of `unit`.
+        # `unit` is the smallest number of tokens that fills whole blocks in every KV group.
         self.unit = math.lcm(*(group.block_tokens for group in self.groups))
-        # The primary KV group uses the unmodified block keys, so that `match_prefix` can find it.
+        # `primary` is the one KV group that keeps ordinary keys, so `match_prefix` can find it.
         self.primary = next((i for i, g in enumerate(self.groups) if g.whole_prefix), 0)
 
     def own_size(self, group: int) -> int:
-        """Returns how many of this engine's ranks hold distinct data in the KV group."""
+        """Returns how many different shards this engine stores for each block of the KV group. For
+        example, 8 TP ranks with 2 KV heads store only 2, because the other ranks hold duplicates.
+        """
         about, ranks = self.groups[group], self.spec.world_size
         most = 1 if about.kind == "latent" else about.shards or about.kv_heads or ranks
         return ranks if ranks % most else most
 
     def own_shard(self, group: int) -> int:
-        """Returns this rank's shard index in the KV group. Ranks with identical KV share it."""
+        """Returns which shard of a block this TP rank holds. For example, with 8 ranks and 2 KV
+        heads, ranks 0 to 3 hold shard 0 and ranks 4 to 7 hold shard 1.
+        """
         return self.spec.rank * self.own_size(group) // self.spec.world_size
 
     def stores(self, group: int) -> bool:
@@ -248,12 +259,15 @@ class GroupKeys:
         return self.spec.rank * self.own_size(group) % self.spec.world_size == 0
 
     def step(self, group: int) -> int:
-        """Returns the KV group's block size as a multiple of the spec's `block_tokens`."""
+        """Returns how many of the prompt's hashes one block of the KV group covers. For example,
+        with a hash every 16 tokens, a 64-token block covers 4.
+        """
         return self.groups[group].block_tokens // self.spec.block_tokens
 
     def mask(self, group: int) -> bytes:
-        """Returns the XOR mask that turns one of the prompt's keys into this KV group's key. The
-        mask leaves the key's rank and world size bytes unchanged.
+        """Returns the mask that is XORed into a prompt's keys to give this KV group its own keys.
+
+        A key ends with the TP rank and TP size, and the mask leaves those bytes unchanged.
         """
         return _mask(None if group == self.primary else group).ljust(KEY_BYTES, b"\0")
 
@@ -265,8 +279,8 @@ class GroupKeys:
         size: int,
         blocks: slice = slice(None),
     ) -> npt.NDArray[np.uint8]:
-        """Returns the group's block keys for `ranks` at tensor-parallel size `size`, as an array of
-        shape (ranks, blocks, 32).
+        """Returns the keys under which the given TP ranks store a prompt's blocks of one KV group.
+        `size` is the TP size. The result has the shape (ranks, blocks, 32).
         """
         step = self.step(group)
         number = None if group == self.primary else group
@@ -278,8 +292,8 @@ def shard_keys(
 ) -> npt.NDArray[np.uint8]:
     """Returns a KV group's block keys as an array of shape (ranks, blocks, 32).
 
-    `ends` holds each block's prefix hash, and `size` is the tensor-parallel size. `group` is None
-    for the primary group.
+    Each key combines the block's prefix hash from `ends`, the group number, the rank and the TP
+    size `size`. With `group=None`, the group number is left out, which gives ordinary block keys.
     """
     words = ends.copy()
     words.view(np.uint32)[:, -1] = 0

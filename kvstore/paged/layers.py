@@ -41,8 +41,8 @@ Numbers = npt.NDArray[np.int64]
 
 @dataclass(frozen=True, slots=True)
 class Band:
-    """Consecutive layers that are transferred together. `first` and `length` give their byte range
-    in a block, and `pages` is their memory in the engine.
+    """Describes consecutive layers that are transferred together. Within each stored block, they
+    take `length` bytes from offset `first`. `pages` points to the engine's KV for these layers.
     """
 
     layers: range
@@ -54,12 +54,12 @@ class Band:
 def bands_of(form: BlockSpec, views: list[list[Any]], part_bytes: int) -> list[Band]:
     """Splits the layers in `views` into groups that are transferred together.
 
-    A block has one checksum per `part_bytes`, so each group must end on such a boundary to be
-    verified.
+    A block has one checksum for every `part_bytes` bytes, and a checksum may cover several layers.
+    Layers that share a checksum can only be verified together, so they go into the same group.
     """
     assert form.block_bytes is not None
     sizes = [form.block_bytes // len(views)] * len(views)
-    # An opaque spec has no layer sizes, so take them from the arrays.
+    # If the spec gives only a block's total size, get the layer sizes from the engine's arrays.
     # If the layer sizes do not add up to a block, all layers are transferred together.
     if form.opaque:
         sizes = [sum(getattr(a, "nbytes", 0) // a.shape[0] for a in arrays) for arrays in views]
@@ -79,7 +79,9 @@ def bands_of(form: BlockSpec, views: list[list[Any]], part_bytes: int) -> list[B
 
 @dataclass(frozen=True, slots=True)
 class LayerCall:
-    """The parameters of a layer-wise transfer: its executor, memory and per-step timeout."""
+    """Holds the arguments of a layer-wise save or load. The timeout applies to each copy
+    separately, not to the whole transfer.
+    """
 
     thread: Executor
     bands: Sequence[Band]
@@ -154,7 +156,7 @@ class _Steps(Generic[T]):
             try:
                 self._release()
             except Exception as raised:
-                # Releasing fails if the store is closed, but closing has already freed everything.
+                # This cleanup fails on a closed store, but then there is nothing left to free.
                 error = error or raised
         with self._changed:
             if result is not None or error is not None:
@@ -185,7 +187,8 @@ class LayerSave(_Steps[PutResult]):
         self._missing = set(range(len(self._band_of)))
         self._grants: _core.Grants | None = None
         self._open = True
-        # Layer writes wait in this list until space is reserved. The `_changed` lock guards it.
+        # `_early` queues layer writes until a node has reserved memory for the blocks.
+        # The `_changed` lock guards `_early`.
         self._early: list[tuple[Any, ...]] | None = []
         reserver.submit(self._begin, reserve)
 
@@ -202,15 +205,15 @@ class LayerSave(_Steps[PutResult]):
     def layer(self, layer: int) -> None:
         """Queues a computed layer for saving. Its memory must not change until the save is done.
 
-        Raises InvalidArgument if the layer was already passed, or the save is committed or aborted.
-        If DeviceFailed is raised, the layer still counts as missing.
+        Raises InvalidArgument if the layer is queued twice, or after `commit` or `abort`. If the
+        call raises DeviceFailed, the layer was not queued.
         """
         if not self._open or (layer := self._checked(layer)) not in self._missing:
             why = "it was given before" if self._open else "the save is committed or aborted"
             raise InvalidArgument(f"layer {layer} cannot be saved: {why}")
         band = self._band_of[layer]
         if len(self._missing.intersection(band.layers)) == 1:
-            # Create the buffers on the caller's thread, to capture that thread's CUDA stream.
+            # The copy must wait for the caller's CUDA stream, so make its buffers on this thread.
             self._then(self._write, band, band.pages.buffers(self._pages, False))
         self._missing.remove(layer)
 
@@ -231,7 +234,7 @@ class LayerSave(_Steps[PutResult]):
         """Waits for the save and returns its result. An uncommitted save is aborted first. Raises
         TimeoutError after `timeout` seconds, and the errors of `Store.put`.
         """
-        # A failed save is not aborted, because later `layer` calls would then raise.
+        # Leave a failed save open, so that the engine can keep calling `layer` without an error.
         if not self.done():
             self.abort()
         return super().wait(timeout)
@@ -286,14 +289,15 @@ class LayerSave(_Steps[PutResult]):
     def _release(self) -> None:
         grants, self._grants = self._grants, None
         if grants is not None:
-            grants.abort()  # Aborting has no effect after a commit.
+            grants.abort()  # Free the reserved memory of any blocks that were not committed.
 
 
 class LayerLoad(_Steps[GetResult]):
-    """A layer-wise load of the cached prefix, returned by `load_layers`. Each layer is verified.
+    """Loads and verifies a cached prefix layer by layer. `load_layers` returns this object.
 
-    Blocks on SSD are loaded in several batches if they do not all fit in the node's DRAM. In that
-    case, no layer is ready until the last batch is being loaded.
+    Blocks on SSD must pass through the node's DRAM. If they do not all fit, they are loaded in
+    batches. The engine needs each layer for all blocks, so even layer 0 is ready only during the
+    last batch.
     """
 
     def __init__(
@@ -304,14 +308,14 @@ class LayerLoad(_Steps[GetResult]):
     ) -> None:
         super().__init__(call)
         self._lease_from, self._is_held = lookup, is_held
-        # A load from SSD may need several batches; the current one starts at block `_first`.
+        # `_first` is the index of the first block in the batch that is being loaded.
         self._first, self._has_more = 0, False
         self._codes = np.full(len(call.pages), Status.MISS, np.uint8)
         self._leases: _core.Leases | None = None
-        # `_good` is the number of blocks before the first failure.
+        # `_good` is the number of leading blocks that were found and have had no read error so far.
         # `_arrived` is the number of layers loaded so far.
         self._good = self._arrived = 0
-        # Create all buffers now, so that the copies do not wait for CUDA work queued later.
+        # Set up every layer's copy now, or it would also wait for kernels that are queued later.
         self._buffers = [band.pages.buffers(call.pages, True) for band in call.bands]
         self._then(self._lookup)
 
@@ -373,7 +377,8 @@ class LayerLoad(_Steps[GetResult]):
     def _begin_next_pass(self) -> None:
         """Releases the finished batch's leases, and starts loading the next batch of blocks.
 
-        There is no need to wait for the caller's CUDA stream, because the first batch already did.
+        The first batch has already waited for the engine's pending CUDA work, so later batches skip
+        that wait.
         """
         self._release()
         self._first = self._good

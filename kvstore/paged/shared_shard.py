@@ -21,9 +21,11 @@ KeyArray = npt.NDArray[np.uint8]
 
 
 class SharedShard:
-    """Maps per-rank block keys to shared keys, so that KV replicated across ranks is stored once.
+    """Finds the keys of blocks that several TP ranks have in common.
 
-    Only the primary KV group's keys are mapped.
+    For example, 8 ranks with 2 KV heads hold only 2 distinct versions of each block. Each version
+    is stored once, under the key that it would have at TP 2. This class translates a rank's own
+    keys to those keys. It handles only one KV group, `GroupKeys.primary`.
     """
 
     def __init__(self, keys: GroupKeys, native: _core.Store) -> None:
@@ -32,22 +34,28 @@ class SharedShard:
 
     @classmethod
     def of(cls, spec: BlockSpec, native: _core.Store) -> SharedShard | None:
-        """Returns the SharedShard for `spec`, or None if no two ranks hold identical KV."""
+        """Returns a SharedShard if several TP ranks share the same stored blocks, or else None."""
         if not isinstance(spec, GroupSpec):
             return None
         keys = GroupKeys(spec)
         return cls(keys, native) if keys.own_size(keys.primary) < spec.world_size else None
 
     def aliases(self, keys: KeyArray) -> KeyArray:
-        """Converts this rank's block keys to shared keys, and leaves all other keys unchanged."""
+        """Translates this rank's keys to the keys that it shares with other ranks.
+
+        Ranks with identical KV store each block only once, under a shared key. Any key that belongs
+        to another rank is returned unchanged.
+        """
         own = Keys(keys).with_rank(self._spec.rank, self._spec.world_size).array
         shared = Keys(keys).with_rank(self._shard, self._size).array
         return np.where((keys == own).all(axis=1, keepdims=True), shared, keys)
 
     def stored(self, keys: KeyArray) -> KeyArray:
-        """Returns each block's per-rank key if the store has it, and its shared key otherwise.
+        """Returns the key under which to read each block.
 
-        Blocks have per-rank keys if they were written by a plain `put` or by release 0.4.
+        Ranks with identical KV normally store a block once, under a common key. However, a plain
+        `put` writes under the rank's own key, and so did release 0.4. The rank's own key is
+        preferred if the store has it.
         """
         found = self.aliases(keys)
         # If the node is unavailable, the caller's next request reports the error.
@@ -57,10 +65,11 @@ class SharedShard:
         return found
 
     def matched(self, chain: KeyArray, skip: int, ranks: int) -> tuple[KeyArray, int]:
-        """Returns the keys and the rank count to use for a prefix match.
+        """Returns the keys and the number of ranks to use for a prefix lookup.
 
-        A match across ranks must use either per-rank keys or shared keys throughout. The choice
-        follows how the first block after `skip` is stored.
+        Ranks with identical KV may have stored one copy each, or a single common copy. A lookup
+        across ranks can search for only one of these forms. This checks which form the block at
+        index `skip` has, and assumes the same for the whole prompt.
         """
         found = self.stored(chain)
         if ranks == 1:

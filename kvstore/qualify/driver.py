@@ -18,7 +18,7 @@ from kvstore.errors import DeviceFailed
 
 Bytes = npt.NDArray[np.uint8]
 _NON_BLOCKING: Final = 1  # This is CUDA's CU_STREAM_NON_BLOCKING.
-_PORTABLE_MAPPED: Final = 3  # These flags make pinned host memory portable and mapped into the GPU.
+_PORTABLE_MAPPED: Final = 3  # The value combines CUDA's PORTABLE and DEVICEMAP host memory flags.
 _PINNED: Final = 1  # This is CUDA's CU_MEM_ALLOCATION_TYPE_PINNED.
 _ON_DEVICE: Final = 1
 _READ_WRITE: Final = 3

@@ -66,7 +66,7 @@ def _slowdown(work: _Work, finish: _Work, transfer: _Work) -> float:
     ratios = []
     with ThreadPoolExecutor(1) as thread:
         for _ in range(_ROUNDS):
-            seconds()  # This discarded run warms up the GPU and synchronizes the all-reduce ranks.
+            seconds()  # An extra run first warms up the GPU and brings the ranks into step.
             alone, done = seconds(), threading.Event()
             transfers = thread.submit(transfer_until, done)
             try:

@@ -35,8 +35,8 @@ def running_ranks(folder: Path, count: int) -> Iterator[list[Child]]:
 
 @contextmanager
 def populated_node(folder: Path, *flags: str) -> Iterator[str]:
-    """Starts a node, waits until its pool is populated, and yields its socket path. The path
-    depends only on `folder`, so clients can reconnect to a restarted node.
+    """Starts a node, waits until it has allocated all its memory, and yields its socket path. The
+    path depends only on `folder`, so clients can reconnect to a restarted node.
     """
     own = ("--listen=", f"--socket={folder}/node.sock", "--stop-on-eof")
     with running("node", folder, "kvstore", "node", *own, *flags) as node:

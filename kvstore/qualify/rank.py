@@ -26,7 +26,8 @@ from kvstore.qualify.driver import Bytes, DeviceBytes, Gpu
 LAYOUTS: Final = {
     # The layout of Llama-70B at TP 8 exercises the gather/scatter kernel.
     "attention": (80, (2, 64, 256), (256, 512, 1)),
-    "latents": (61, (64 * 1152,), (1,)),  # DeepSeek-V3's layout exercises batched DMA copies.
+    # DeepSeek-V3 has large contiguous pages, so its layout tests batched DMA copies.
+    "latents": (61, (64 * 1152,), (1,)),
 }
 _ROUNDS: Final = 5
 _QUEUED_KERNELS: Final = 32
@@ -134,8 +135,10 @@ class Rank:
         return _core.test_device(self.number)
 
     def connect(self, address: str, transport: str) -> dict[str, float]:
-        """Connects to a node, and returns the time and GPU memory spent on pinning its pool. A
-        kernel is launched every millisecond meanwhile, to measure the longest stall.
+        """Connects to a node, and measures the cost of registering the node's memory with CUDA.
+
+        The result includes the time taken and the GPU memory used. Registration can also stall
+        kernel launches, so this launches a kernel every millisecond and reports the longest delay.
         """
         self.disconnect()
         free, began, stall_s = self.gpu.free_bytes(), time.perf_counter(), 0.0
@@ -158,11 +161,13 @@ class Rank:
             self._pages.popitem()[1].store.close()
 
     def await_node(self) -> None:
-        """Waits until the stores have reconnected to the restarted node and pinned its pool."""
+        """Waits until the clients have reconnected to the restarted node, and have registered its
+        memory with CUDA.
+        """
         for pages in self._pages.values():
             while not pages.store.match_prefix(pages.keys).answered:
                 time.sleep(_POLL_S)
-        # Pinning starts only when the client's maintenance thread next wakes up.
+        # A background thread registers the node's memory with CUDA, so give it time to wake up.
         time.sleep(_core.timing_s("maintenance_idle"))
         while _core.is_pinning():
             time.sleep(_POLL_S)
@@ -172,9 +177,11 @@ class Rank:
         return self._pages["attention"].store.transport_reason
 
     def wrong_layouts(self) -> list[str]:
-        """Saves and loads pages in each KV layout, and returns the layouts whose bytes came back
-        wrong. Kernels that zero the pages are queued first, which exposes any transfer that does
-        not wait for the CUDA stream.
+        """Saves and reloads pages in each KV layout, and returns the layouts that came back wrong.
+
+        A transfer must wait for earlier work on the CUDA stream. To test that, this queues kernels
+        that zero the pages before each transfer. A transfer that starts too early ends up with
+        zeros.
         """
         wrong = []
         for layout, pages in self._pages.items():
@@ -197,11 +204,13 @@ class Rank:
     # ---- speeds, in GB/s
 
     def plain_speed(self, to_gpu: bool) -> float:
-        """Returns the speed of a plain pinned-memory copy in GB/s, as the link's baseline."""
+        """Returns the GB/s of one plain copy between host and GPU, as a baseline for the store."""
         return self.size / _median_s(lambda: self.plain_copy(to_gpu)) / 1e9
 
     def unchecked_speed(self, to_gpu: bool, layout: str) -> float:
-        """Returns the GB/s of the copy kernel or batched DMA alone, without store or checksums."""
+        """Returns the speed in GB/s of copying KV pages between the GPU and a host buffer. The copy
+        bypasses the store and computes no checksums.
+        """
         pages, flat = self._pages[layout], self._scratch.ctypes.data
         return pages.size / _median_s(lambda: pages.cache._pages.move_unchecked(flat, to_gpu)) / 1e9
 

@@ -39,7 +39,7 @@ TIMEOUT_S: Final = 10.0  # Each store call has this timeout.
 STREAM_PIECE: Final = 4 << 20
 # Buffers are filled with this byte before each read, so that an incomplete read is detected.
 POISON: Final = 0xA5
-REMOVE_KEYS: Final = 4096  # One `remove` call takes at most this many keys.
+REMOVE_KEYS: Final = 4096  # The benchmark removes its blocks in batches of this size.
 
 Order = npt.NDArray[np.int64]
 
@@ -112,9 +112,10 @@ class BenchOptions:
 
 @dataclass(frozen=True, slots=True)
 class TransferFigures:
-    """Holds the results for one operation over one transport.
+    """Holds the benchmark's results for either put or get over one transport.
 
-    The values are medians over the rounds, except that `call` has percentiles over all calls.
+    Throughput and CPU time are medians over the repetitions. `call` holds the latency percentiles
+    of the individual store calls.
     """
 
     transport: str
@@ -193,12 +194,12 @@ def measure(
     *,
     progress: Callable[[], None] | None = None,
 ) -> BenchReport:
-    """Runs the benchmark. Calls `progress` whenever one transport finishes a repetition, including
-    the warm-up.
+    """Runs the benchmark and returns its report. Corrupt data makes `BenchReport.ok` false.
 
-    Corrupt data is reported by `BenchReport.ok`, not by an exception. Raises InvalidArgument,
-    NotEnoughMemory, NodeUnavailable or NodeRefused, and KvstoreError if a block was not stored or
-    not found.
+    Calls `progress` after each repetition on each transport, including the warm-up.
+
+    Raises KvstoreError if a put or get fails. Setting up may raise InvalidArgument,
+    NotEnoughMemory, NodeUnavailable or NodeRefused.
     """
     spec = spec_of(options.block_bytes)
     with ExitStack() as stack:
@@ -279,7 +280,7 @@ def stream_s(source: Uint8Array, target: Uint8Array) -> float:
             while done < len(room):
                 got = receiver.recv_into(room[done : done + STREAM_PIECE])
                 if got == 0:
-                    sending.result()  # `result` raises the sender's error, if it has failed.
+                    sending.result()  # If the sending thread has failed, raise its error.
                     raise ConnectionError("the other end closed")
                 done += got
             seconds = time.perf_counter() - began
@@ -413,7 +414,7 @@ class _Bench:
                 times = run(work[0]) + [each for other in others for each in other.result()]
                 return time.perf_counter() - began, times
             finally:
-                stop.set()  # After an error or interrupt, the other threads start no new call.
+                stop.set()  # If this thread leaves on an error or Ctrl-C, stop the others too.
 
     def report(self, routes: list[_Route]) -> BenchReport:
         options = self.options

@@ -151,7 +151,7 @@ class OrphanCounter:
         self.orphaned = 0
         # `_held` maps each stored block's key to the previous key in its prompt, or to b"" if none.
         self._held: dict[bytes, bytes] = {}
-        # For each block, `_num_children` counts the stored blocks that directly follow it.
+        # `_num_children` counts each block's stored children in the prefix tree.
         self._num_children: Counter[bytes] = Counter()
 
     def stored(self, chain: Sequence[bytes], first: int, statuses: Iterable[Status]) -> None:

@@ -47,7 +47,7 @@ SAVED_BY: Final = A800_LLAMA_70B  # This cost model converts cache hits into sav
 POISON: Final = 0xA5
 MISMATCHES_MAX: Final = 10  # A report lists at most this many corrupt blocks.
 SETTLE_TIMEOUT_S: Final = 30.0
-# The timeout of a call to a node is generous, because many clients may compete for few CPUs.
+# Puts and gets have a generous timeout, because many clients may compete for few CPUs.
 CALL_TIMEOUT_S: Final = 30.0
 EXIT_ORPHANED: Final = 3
 STDIN: Final = 0
@@ -73,7 +73,7 @@ class Work:
     generation: int  # This number seeds the test data that is written to the blocks.
     settle: bool  # If True, each request first waits for background eviction to catch up.
     chain_blocks_max: int
-    # This hex salt gives each replay its own namespace, so that replays never share blocks.
+    # `salt` is hashed into the keys, so that replays on the same node share no blocks. It is hex.
     salt: str
     replicas: int = 1
     block_tokens: int = BLOCK_TOKENS
@@ -246,9 +246,10 @@ def _names(statuses: Iterable[Status], *fine: Status) -> Counter[str]:
 
 
 def serve(source: IO[bytes], answer: Callable[[dict[str, Any]], None]) -> None:
-    """Runs the client in a child process, reading requests from `source`.
+    """Runs a replay client in a child process.
 
-    Results and store errors are sent through `answer`. Returns quietly if `source` ends early.
+    It reads the parent's requests from `source`, and calls `answer` to send back results and store
+    errors. It returns quietly if `source` ends early.
     """
     lines = (json.loads(line) for line in source)
     setup = next(lines, None)

@@ -42,7 +42,7 @@ REPAIR_S: Final = 1.5
 START_TIMEOUT_S: Final = 30.0
 STOP_TIMEOUT_S: Final = 10.0
 
-# This bootstrap gives a child its parent's `sys.path`, regardless of the working directory.
+# Each child first runs this code, so that it imports modules from the same paths as its parent.
 _BOOT: Final = (
     "import json, runpy, sys; sys.path[:] = json.loads(sys.argv.pop(1)); "
     "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
@@ -131,7 +131,9 @@ def running(name: str, folder: Path, module: str, *arguments: str) -> Iterator[C
 
 @contextmanager
 def _secret(folder: Path) -> Iterator[tuple[bytes, tuple[str, ...]]]:
-    """Writes a new token to a temporary file, and yields the token and the server's flags."""
+    """Writes a new access token to a temporary file. Yields the token, and the command-line flags
+    that make a server use it.
+    """
     token = secrets.token_hex(32)
     # Use a unique file name, to avoid overwriting the token of another running server.
     token_file = folder / f"token-{secrets.token_hex(4)}"
@@ -234,7 +236,7 @@ def replay_by_processes(
             )
         )
         if node is not None:
-            stack.callback(store.clear)  # The replay's blocks must not stay on an external node.
+            stack.callback(store.clear)  # The node outlives the replay, so remove the test blocks.
         evictions_before = store.usage().evictions
         clients = [
             stack.enter_context(running(f"client {number}", folder, "kvstore.replay.client"))
@@ -314,7 +316,9 @@ class _Run:
             client.write([setup, *map(astuple, tasks), None])
 
     def collect(self) -> tuple[list[ReplayCounters], set[str]]:
-        """Starts the clients once all are ready, and returns their counters and transports."""
+        """Waits until all clients have connected, and then tells them to begin. When all have
+        finished, returns their counters and the transports that they used.
+        """
         ready: dict[Child, str] = {}
         tallies: dict[Child, ReplayCounters] = {}
         for client, message in self._messages(tallies):

@@ -28,9 +28,9 @@ PROMPT_TOKENS_MAX: Final = 1 << 24
 class Recording:
     """Polls the servers for their prefix lookups, and yields them as trace requests in time order.
 
-    Recording stops when the `over` callback returns True. The `lost` attribute counts lookups
-    dropped due to a full buffer or an invalid length. A failed server is retried, with one warning
-    per outage.
+    Recording stops when the `over` callback returns True. A failed server is retried, with one
+    warning per outage. `lost` counts the lookups that were dropped, for example because a server's
+    buffer was full or a prompt was too long.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Recording:
             for server in [*self._links, *self._retry_s]:
                 for match in self._poll_or_retry(server):
                     heapq.heappush(waiting, match)
-            # Hold back lookups newer than this poll, as another server may yet report older ones.
+            # Servers are polled one by one, so the newest lookups wait a round to be put in order.
             while waiting and (last or waiting[0][0] <= polled_s):
                 at_s, _, block_tokens, names = heapq.heappop(waiting)
                 yield self._request(at_s, block_tokens, names)
@@ -101,8 +101,9 @@ class Recording:
     def _request(self, at_s: float, block_tokens: int, hashes: bytes) -> Request:
         """Converts a recorded prefix lookup to a trace request with 512-token blocks.
 
-        The store's block size may differ from 512. Each trace block is therefore identified by
-        where it ends: the token position, and the store's block hash at that position.
+        The store may use another block size, so its blocks do not map one-to-one to trace blocks.
+        Two trace blocks get the same id if they end at the same token position inside the same
+        stored block.
         """
         names = np.frombuffer(hashes, "<u8")
         tokens = len(names) * block_tokens

@@ -38,10 +38,10 @@ from kvstore.replay.client import (
 )
 from kvstore.replay.workload import Request, TraceSummary, summarize
 
-# An unlimited cache keeps just 1 block free. Passing 0 would select the store's default instead.
+# To avoid eviction, ask the store to keep only 1 block free (0 would mean "use the default").
 UNLIMITED_RESERVE: Final = 1
 DISK_ALIGN: Final = 4096
-# The SSD tier gets this much extra capacity, because it always keeps some of its space free.
+# The SSD tier always keeps some space free, so add 256 MiB to the capacity that the trace needs.
 SSD_SPARE: Final = 256 << 20
 CLIENTS_MAX: Final = 256
 NODES_MAX: Final = 64
@@ -90,7 +90,9 @@ class ReplayOptions:
 
 @dataclass(frozen=True, slots=True)
 class PoolSize:
-    """Holds how many blocks fit in a DRAM pool, and how much of that space eviction keeps free."""
+    """Describes the size of a node's DRAM pool. The pool has room for `slots` blocks, and
+    background eviction keeps `reserve_blocks` of those slots free.
+    """
 
     dram_bytes: int
     slots: int
@@ -99,7 +101,7 @@ class PoolSize:
 
 @dataclass(frozen=True, slots=True)
 class Percentiles:
-    """Holds the latency percentiles of `count` calls in microseconds, or zeros without calls."""
+    """Holds the latency percentiles of `count` calls, in microseconds. All are 0 if no call ran."""
 
     count: int
     p50_us: float
@@ -142,16 +144,16 @@ class ReplayReport:
     get: Percentiles
     put: Percentiles
     evictions: int
-    # `orphaned` counts evictions from the middle of a cached prefix. It is None for a remote store.
+    # `orphaned` counts evictions that left a hole in a cached prefix (None for a remote store).
     orphaned: int | None
     blocks_left: int
     verified_bytes: int
     wrong_bytes: int
-    # Blocks that a lookup found but that could not be read are counted here by error status.
+    # `unread_blocks` counts the cache hits that could not be read, by error status.
     unread_blocks: dict[str, int]
     unstored_blocks: dict[str, int]  # Blocks whose put failed are counted here by error status.
     mismatches: tuple[Mismatch, ...]
-    # `late_ms_max` is the longest delay in sending a request, or None if the replay is not paced.
+    # `late_ms_max` is how far the replay fell behind the trace's timing. It is None at full speed.
     late_ms_max: float | None
     wall_s: float
     # `repaired_bytes` is the amount of data that was re-replicated after a node was killed.
@@ -161,7 +163,9 @@ class ReplayReport:
 
     @property
     def ok(self) -> bool:
-        """Returns whether no byte was corrupt and, unless a node was killed, no read failed."""
+        """Returns whether every read succeeded and gave the right bytes. If the replay killed a
+        node on purpose, failed reads are allowed.
+        """
         return self.wrong_bytes == 0 and (self.node_killed or not self.unread_blocks)
 
     def as_dict(self) -> dict[str, Any]:
@@ -172,9 +176,9 @@ class ReplayReport:
 def pool_size(options: ReplayOptions, summary: TraceSummary) -> PoolSize:
     """Returns the size of a node's DRAM pool for a replay.
 
-    The pool is larger than the requested capacity, so that every client has room to put the longest
-    prompt. Eviction keeps this headroom empty, so it does not raise the hit ratio. An unlimited
-    cache gets room for every block of the trace.
+    The pool holds the requested capacity, plus room for each client to put the longest prompt.
+    Eviction frees that extra room before each lookup, so the hit ratio is not inflated. With no
+    capacity limit, the pool fits every block of the trace.
     """
     kept = options.capacity_blocks or summary.distinct_blocks
     # The capacity limit applies to the whole cluster, so each node gets an equal part.
