@@ -10,36 +10,35 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-# This is a node's fixed memory overhead, for Python, connections, buffers and so on.
+# NODE_BYTES is a node's fixed memory overhead, for Python, connections, buffers and so on.
 NODE_BYTES: Final = 1 << 30
-DISK_BYTES: Final = 512 << 20  # Each disk needs this much DRAM for its write and read buffers.
-# A master needs this much memory for Python, gRPC, connections and reports in flight.
+DISK_BYTES: Final = 512 << 20  # DISK_BYTES is the DRAM for one disk's read and write buffers.
+# MASTER_BYTES is a master's fixed memory overhead: Python, gRPC, connections and nodes' messages.
 MASTER_BYTES: Final = 512 << 20
-# A node or client needs this much memory per RDMA NIC, for the queues of two UCX workers.
+# A node or client needs RDMA_NIC_BYTES of memory per RDMA NIC, for the queues of two UCX workers.
 RDMA_NIC_BYTES: Final = 64 << 20
-RDMA_PEER_BYTES: Final = 1 << 20  # Each RDMA NIC needs this much memory per connected process.
+RDMA_PEER_BYTES: Final = 1 << 20  # Each RDMA peer costs RDMA_PEER_BYTES of host memory per NIC.
 
-# A node keeps this much metadata for each block in DRAM, per tensor-parallel rank.
+# DRAM_SHARD_BYTES is the metadata that a node keeps for one TP rank's block in DRAM.
 DRAM_SHARD_BYTES: Final = 300
-# A warm restart temporarily needs this much memory per block and rank.
+# During a warm restart, a node needs an extra MANIFEST_SHARD_BYTES per block and TP rank.
 MANIFEST_SHARD_BYTES: Final = 100
-# Indexing a block on SSD takes up to this much DRAM per rank: 200 bytes plus malloc overhead.
+# A node needs DRAM to index each TP rank's block on SSD: 200 bytes, plus a margin for malloc.
 SSD_SHARD_BYTES: Final = 270
-# Each checksum of a block adds this many bytes to the block's metadata.
 CHECKSUM_BYTES: Final = 4
 
-# The master's index needs this much memory per block.
+# INDEX_BLOCK_BYTES is the memory that one block takes in the master's index.
 INDEX_BLOCK_BYTES: Final = 112
-# A block with more than two shards or replicas needs an extra list in the master's index.
+# The master allocates a list for a block with 3 or more locations. LIST_BYTES is its overhead.
 LIST_BYTES: Final = 16
 LISTED_SHARD_BYTES: Final = 8
-# Adaptive eviction needs this much memory per block, on a master or a standalone node.
+# The adaptive eviction policy needs PLAN_BLOCK_BYTES per block, on a master or a standalone node.
 PLAN_BLOCK_BYTES: Final = 170
 
 PAGE_BYTES: Final = 4096
 HUGE_PAGE_BYTES: Final = 2 << 20
-PAGE_ENTRY_BYTES: Final = 8  # A page table entry has this size on both the host and a GPU.
-# NVIDIA's driver uses at least this much memory per pinned 4 KiB page.
+PAGE_ENTRY_BYTES: Final = 8  # Page table entries have the same size on the host and on a GPU.
+# NVIDIA's driver uses at least DRIVER_PAGE_BYTES of memory for each page-locked 4 KiB page.
 DRIVER_PAGE_BYTES: Final = 32
 
 
@@ -76,7 +75,9 @@ def dram_bookkeeping_bytes(shape: BlockShape, pool_bytes: int, *, kept: bool = T
 
 
 def ssd_bookkeeping_bytes(shape: BlockShape, ssd_bytes: int) -> int:
-    """Returns the DRAM needed to index full disks of this total size, including during startup."""
+    """Returns the DRAM that a node needs to index `ssd_bytes` of blocks on SSD. The estimate also
+    holds while the node starts up.
+    """
     return _on_ssd(shape, ssd_bytes) * (SSD_SHARD_BYTES + CHECKSUM_BYTES * shape.checksums)
 
 

@@ -19,9 +19,9 @@ from kvstore.errors import InvalidArgument
 
 # A key is a 28-byte prefix hash, followed by 4 bytes for the rank and world size.
 CHAIN_BYTES: Final = 28
-FIELD_BYTES_MAX: Final = 1024  # This limit applies to each string in a spec, and to a salt.
+FIELD_BYTES_MAX: Final = 1024  # FIELD_BYTES_MAX limits a salt, and each string of a BlockSpec.
 BLOCK_BYTES_MAX: Final = 1 << 40
-COUNT_MAX: Final = 1 << 20  # This limit applies to layers, kv_heads, head_dim and block_tokens.
+COUNT_MAX: Final = 1 << 20  # COUNT_MAX limits `layers`, `kv_heads`, `head_dim` and `block_tokens`.
 WORLD_SIZE_MAX: Final = (1 << 16) - 1  # The world size must fit in two bytes of the key.
 OPAQUE_PART_BYTES: Final = 1 << 20
 # Small KV heads share a checksum, so that each checksum covers at least this many bytes.
@@ -48,7 +48,8 @@ _DTYPE_MEANT: Final = {
 }
 HASHES: Final = ("sha256", "xxh3-128")
 
-_RECORD_TAG: Final = b"kvstore.namespace\x01"  # The last byte is the record's format version.
+# A serialised BlockSpec starts with this tag, whose last byte is the format version.
+_RECORD_TAG: Final = b"kvstore.namespace\x01"
 _RECORD_FIELDS: Final = (
     *("model", "weights", "adapter", "dtype", "layout", "layers", "kv_heads", "head_dim"),
     *("block_tokens", "tenant", "salt", "hash", "block_bytes"),
@@ -57,7 +58,7 @@ _NUMBERS: Final = ("layers", "kv_heads", "head_dim", "block_tokens", "block_byte
 _ROOT_TAG: Final = b"kvstore.root.v1"
 # A node uses this reserved namespace id for its internal requests.
 OWN_NAMESPACE: Final = bytes(32)
-# These reserved namespaces hold no blocks. Only nodes and admin tools use them.
+# Nodes and admin tools use these namespace ids for their own requests, never to store blocks.
 OWN_NAMESPACES: Final = (OWN_NAMESPACE, hashlib.sha256(b"look").digest())
 # Diagnostic tools store test blocks under these model names, which listings hide.
 DOCTOR_MODEL: Final = "kvstore doctor"
@@ -71,7 +72,7 @@ class PartLayout:
     """Describes how a block is split into parts, each with its own checksum.
 
     A part holds `heads` adjacent KV heads of one layer's K or V. Parts are ordered by layer, then K
-    before V, then head. If the spec has no layers, `heads` is 0 and the last part may be shorter.
+    before V, then head. A block of plain bytes has `heads=0`, and its last part may be shorter.
     """
 
     part_bytes: int
@@ -127,7 +128,7 @@ class BlockSpec:
     namespace_id: bytes = field(init=False, repr=False, compare=False)
     # This 28-byte value serves as the parent hash of a prompt's first block.
     root: bytes = field(init=False, repr=False, compare=False)
-    # The axes of a block are layer, K | V, head, token and element.
+    # `block_shape` is (layers, 2 for K and V, KV heads per rank, tokens, head_dim).
     block_shape: tuple[int, ...] | None = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -187,7 +188,7 @@ class BlockSpec:
 
     @property
     def heads_per_rank(self) -> int:
-        """Returns the number of KV heads in one rank's block, or 0 if the spec is opaque."""
+        """Returns the number of KV heads in one rank's block, or 0 if blocks are plain bytes."""
         if self.opaque:
             return 0
         return max(1, self.kv_heads // self.world_size)
@@ -198,9 +199,10 @@ class BlockSpec:
 
     @property
     def parts(self) -> PartLayout:
-        """Returns how a block is split into checksummed parts. KV heads are grouped into parts of
-        at least 2 KiB, but a part never extends beyond one layer's K or V. Opaque blocks have parts
-        of 1 MiB.
+        """Returns how a block is split into parts, each with its own checksum.
+
+        A part is normally one head of one layer's K or V. Small heads of the same K or V are
+        combined to reach 2 KiB where possible. A block of plain bytes has parts of 1 MiB.
         """
         if self.opaque:
             return PartLayout(OPAQUE_PART_BYTES, heads=0)
@@ -212,7 +214,9 @@ class BlockSpec:
         return PartLayout(heads * self._head_bytes, heads)
 
     def canonical(self) -> bytes:
-        """Returns the namespace record, whose SHA-256 is `namespace_id` (docs/block-format.md)."""
+        """Serialises the fields that define the namespace. The SHA-256 of the result is
+        `namespace_id` (docs/block-format.md).
+        """
         record = _RECORD_TAG
         for number, name in enumerate(_RECORD_FIELDS, 1):
             value = getattr(self, name)
@@ -229,13 +233,13 @@ class BlockSpec:
         return record
 
     def public_record(self) -> bytes:
-        """Returns the namespace record with "?" in place of a secret salt."""
+        """Serialises the spec like `canonical`, but replaces a secret salt with "?"."""
         return (replace(self, salt=b"?") if self.salt else self).canonical()
 
     @staticmethod
     def describe(record: bytes) -> dict[str, str]:
-        """Returns the non-empty fields of a namespace record as text, or {} if it is not a
-        record.
+        """Parses a serialised BlockSpec, and returns its non-empty fields as text. Returns {} if
+        the bytes have another format.
         """
         fields: dict[str, str] = {}
         rest = record.removeprefix(_RECORD_TAG)

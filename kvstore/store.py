@@ -167,7 +167,7 @@ class Watched(NamedTuple):
     """Holds the result of `Store.watch`."""
 
     tiers: npt.NDArray[np.uint8]  # Each key's tier is 0 (not on this host), 1 (DRAM) or 2 (SSD).
-    changed: Keys | None  # None means that any key may have changed, as on the first call.
+    changed: Keys | None  # `changed` lists keys that changed tier. If it is None, recheck all keys.
 
 
 class Store:
@@ -189,7 +189,7 @@ class Store:
         self._native = native
         self._native.set_block_tokens(_matched_tokens(spec))
         self._remote = remote
-        self._place = place  # This is the server's address, or "local" for an embedded store.
+        self._place = place  # `_place` is the server's address, or "local" for an in-process store.
         self._shared = SharedShard.of(spec, self._native)
         self._transfers = Transfers(self._native)
         self._journal = None if journal is None else journal.join()
@@ -198,11 +198,10 @@ class Store:
         )
 
     def attach(self, spec: BlockSpec) -> Store:
-        """Returns a store for another namespace (another model, adapter or tenant) in the same
-        memory.
+        """Returns a second Store that uses the same cache for another model, adapter or tenant.
 
-        An embedded store's memory lives until all its stores are closed. A connected store opens
-        another connection.
+        After `kvstore.open`, the stores share one memory pool, which lives until all are closed.
+        After `kvstore.connect`, the new store opens its own connection.
         """
         _check_spec(spec)
         if isinstance(self.options, ConnectOptions):
@@ -212,8 +211,8 @@ class Store:
         return Store(spec, native, self.options, self._place, self._journal)
 
     def close(self) -> None:
-        """Ends the store's transfers, reservations and leases. Zero-copy views stay valid until
-        they are dropped.
+        """Stops this client's transfers, and releases its leases and the space reserved for its
+        puts. Zero-copy views of blocks stay valid until they are dropped.
         """
         self._close()
         log_notices()
@@ -243,8 +242,8 @@ class Store:
         return resolve_keys(self.spec, keys)
 
     def _stored(self, keys: KeysLike) -> npt.NDArray[np.uint8]:
-        """Returns the keys under which the blocks are stored. Ranks that share a KV head may store
-        it under one common key instead of their own.
+        """Returns the keys under which the blocks are actually stored. Normally each TP rank has
+        its own keys. Ranks with the same KV head may instead store one copy under a common key.
         """
         array = self._resolve(keys)[0]
         return array if self._shared is None else self._shared.stored(array)
@@ -252,8 +251,8 @@ class Store:
     def _matched(
         self, keys: KeysLike, skip_blocks: int, ranks: int
     ) -> tuple[npt.NDArray[np.uint8], int, int]:
-        """Returns the validated (keys, skip_blocks, ranks) of a match, truncated to the maximum
-        number of blocks per prompt.
+        """Validates the arguments of a prefix lookup, and returns (keys, skip_blocks, ranks) for
+        the C++ core. Keys beyond the first BATCH_BLOCKS_MAX are dropped.
         """
         array, most = self._resolve(keys)[0], _core.BATCH_BLOCKS_MAX
         skip_blocks = min(check_skip(skip_blocks, len(array)), most)
@@ -274,8 +273,8 @@ class Store:
         timeout: float | None = None,
         node: str = "",
     ) -> PutResult:
-        """Stores blocks. `keys` covers the whole prompt, while `blocks` omits the first
-        `skip_blocks` blocks.
+        """Stores a prompt's blocks. Pass the keys of the whole prompt. To skip a cached prefix, set
+        `skip_blocks` and pass only the remaining blocks.
 
         A block that is already cached gets EXISTS, and is not sent. If space runs out, or the
         prompt has more than 65,536 blocks, only a prefix is stored.
@@ -308,10 +307,11 @@ class Store:
         timeout: float | None = None,
         node: str = "",
     ) -> Writing:
-        """Starts a put in parts: `with store.writing(keys) as writing: writing.part(i, blocks)`.
+        """Starts a put whose data is supplied piece by piece:
+        `with store.writing(keys) as writing: writing.part(i, blocks)`.
 
-        Slots are reserved now. The blocks become readable together when the `with` block ends, and
-        nothing is stored if it raises. `block_bytes` is required if the spec has no block size.
+        Space is reserved now. All blocks become readable when the `with` statement ends. If its
+        body raises, nothing is stored. `block_bytes` is required if the spec has no block size.
         `node` is as in `put`.
         """
         array, version, texts = self._resolve(keys)
@@ -355,11 +355,12 @@ class Store:
     def _name_prompt(
         self, keys: KeysLike, skip: int = 0, *, saved: bool = False, needs_tail: bool = False
     ) -> None:
-        """Reports a prompt to the adaptive eviction policy, without blocking.
+        """Tells the adaptive eviction policy which blocks make up a prompt, since some engines look
+        up only part of it. The call does not block.
 
-        Pass `saved=True` if the blocks after `skip` were just stored and continue an earlier
-        prompt. Pass `needs_tail=True` if a hit needs the prompt's last blocks, as with
-        sliding-window attention.
+        saved: the blocks after the first `skip` extend an earlier prompt, for example with
+            generated tokens.
+        needs_tail: a hit needs the prompt's last blocks, as with sliding-window attention.
         """
         array = self._resolve(keys)[0][: _core.BATCH_BLOCKS_MAX]
         self._native.name_prompt(
@@ -382,8 +383,8 @@ class Store:
         return replace(why, other_namespaces=other_namespaces(self.spec, self.demand()))
 
     def redeem(self, ticket: bytes) -> Hit | None:
-        """Leases the blocks of a `Hit.ticket` for this store. Returns None if the ticket's lease
-        has ended.
+        """Leases the same blocks that another client has leased. That client gets `ticket`, the id
+        of its lease, from `Hit.ticket`. Returns None if the original lease has ended.
         """
         if not isinstance(ticket, bytes):
             raise InvalidArgument(f"a ticket is 16 bytes, not {type(ticket).__name__}")
@@ -449,9 +450,8 @@ class Store:
         return transfer
 
     def exists_async(self, keys: KeysLike) -> Transfer[npt.NDArray[np.bool_]]:
-        """Starts an `exists` in the background, with the same timeout as a prefix match. It does
-        not queue behind puts and gets. Waiting for the result raises NodeUnavailable if no server
-        could be reached.
+        """Starts an `exists` in the background. It does not queue behind puts and gets. If no
+        server answers within `match_timeout_s`, waiting for the result raises NodeUnavailable.
         """
         array = self._stored(keys)
         transfer = Transfer(self._transfers, None, _held)
@@ -486,9 +486,11 @@ class Store:
     # ---- KV groups
 
     def match_groups(self, keys: Keys) -> GroupMatch:
-        """Finds the prefix lengths that are cached for all KV groups, ranks and pipeline stages of
-        a `GroupSpec`. Blocks saved at another tensor-parallel size also match. `keys` must cover
-        the whole prompt.
+        """Looks up a prompt for a model with several KV cache groups (a `GroupSpec`). Pass the keys
+        of the whole prompt.
+
+        The result says which prefixes are cached for every group, rank and pipeline stage. Blocks
+        saved at another tensor-parallel size also match.
         """
         return self.match_groups_async(keys).wait()
 
@@ -511,9 +513,11 @@ class Store:
         """Registers an engine's paged KV cache in which several KV groups share one pool of pages.
 
         layers: maps each KV group's number to its layers, in the form that `register_paged` takes.
-            A worker that never saves may pass None for layers that it lacks. Its remaining layers
-            must be consecutive, and all layers of the group must have the same size.
+            A pipeline stage that only loads blocks may pass None for the layers of other stages.
+            Its own layers must then be consecutive, and all layers of the group must have the same
+            size.
         beside: another store's cache over the same pages. `fence` and `drain` of either cover both.
+
         With a `GroupSpec`, a KV head that several ranks hold is stored once. Calls such as `get`
         and `match_async` then first ask the store under which key it is held.
 
@@ -530,11 +534,11 @@ class Store:
         return np.frombuffer(self._native.exists(array), np.bool_)
 
     def watch(self, keys: KeysLike) -> Watched:
-        """Returns which tier on this host holds each key, and which of the namespace's blocks have
-        changed tier since the last call. Call it from one thread. It does not affect the eviction
-        order.
+        """Returns whether this host holds each block in DRAM, on SSD or not at all. The result also
+        lists the namespace's blocks that have changed tier since the last call. Call it from one
+        thread. It does not affect the eviction order.
 
-        Raises NodeUnavailable, and InvalidArgument if a single node is older than 0.3.
+        Raises NodeUnavailable. A direct connection to a node older than 0.3 raises InvalidArgument.
         """
         tiers, changed, resync = self._native.watch(self._resolve(keys)[0])
         return Watched(np.frombuffer(tiers, np.uint8), None if resync else Keys(changed))
@@ -545,7 +549,7 @@ class Store:
         """
         removed = self._native.remove(self._stored(keys))
         if self._shared is not None:
-            # A KV head that several ranks share can be stored under two keys, so remove both.
+            # A block may be stored under this rank's own key or a shared key, so remove both.
             array = self._resolve(keys)[0]
             for other in (array, self._shared.aliases(array)):
                 self._native.remove(other)
@@ -601,18 +605,18 @@ class Store:
         are cached.
 
         With `wait=False`, the blocks load in the background, which suits a request that is still
-        queued. Background loading pauses while unread blocks fill a quarter of the node's DRAM.
-        Nodes older than 0.5 ignore background prefetches.
+        queued. Prefetched blocks may fill a quarter of the node's DRAM. Background loading then
+        pauses until some are read. Nodes older than 0.5 ignore background prefetches.
         """
         prefetch = self._native.prefetch if wait else self._native.prefetch_later
         return prefetch(self._stored(keys))
 
     def replicate(self, keys: KeysLike, *, node: str = "", timeout: float | None = None) -> int:
-        """Copies blocks to the node at the address `node`. Without `node`, copies them until they
-        reach the replication factor (`replicas`).
+        """Copies blocks to the node whose address is `node`. Without `node`, gives each block as
+        many replicas as the `replicas` option asks for.
 
-        Waits up to `timeout` seconds, and returns how many blocks are in place. Copying then
-        continues in the background.
+        Waits up to `timeout` seconds, and returns how many blocks have the requested copies.
+        Unfinished copies continue in the background.
 
         Raises InvalidArgument (no cluster, no such node), NodeUnavailable.
         """
@@ -636,9 +640,10 @@ class Store:
             pause = min(2 * pause, 0.01)
 
     def clear(self) -> int:
-        """Removes all blocks of the namespace, and returns its new version. Puts in progress fail
-        as stale. Except in a cluster, later puts also fail if their `Keys` were computed before
-        this call.
+        """Removes all blocks of the namespace, and returns the namespace's new version number.
+
+        Puts in progress fail as STALE. An embedded store or a standalone node also rejects later
+        puts whose `Keys` were computed before this call.
         """
         return self._native.clear()
 
@@ -646,23 +651,24 @@ class Store:
 
     @property
     def transport(self) -> str:
-        """Returns the transport's name: "local", "shm", "tcp" or "ucx". It is "none yet" until a
-        node has answered, and "cluster" for a cluster, in which each node has its own transport.
+        """Returns how this client reaches its node: "local", "shm", "tcp" or "ucx". Before the node
+        has answered, it returns "none yet". A cluster's client returns "cluster", since the
+        transport can differ by node.
         """
         return self._native.transport()
 
     @property
     def transport_reason(self) -> str:
-        """Returns why shared memory is not used, or "" if there is nothing to report.
+        """Returns why this client does not use shared memory, or "" if there is nothing to report.
 
-        With UCX, the text also names the UCX lanes and says whether reads are emulated. If GPU
-        buffers have been used, it also says how they are copied, after "GPU: ".
+        With UCX, the text also names the transports that UCX chose, and says whether RDMA reads are
+        emulated. After the first GPU transfer, a "GPU: " section says how GPU buffers are copied.
         """
         return self._native.reason()
 
     def paths(self) -> tuple[NetworkPath, ...]:
-        """Returns the network paths to the nodes in use. Nodes with only one address are omitted,
-        unless the store uses UCX or the `nics` option.
+        """Returns the state and traffic of each network path from a local NIC to a node's address.
+        A node with a single address is listed only if the store uses UCX or the `nics` option.
         """
         return tuple(NetworkPath(*path) for path in self._native.paths())
 
@@ -679,9 +685,9 @@ class Store:
         return Usage(**{field.name: counts.get(field.name, 0) for field in fields(Usage)})
 
     def demand(self) -> Demand:
-        """Returns the hit statistics: the hit ratio, the misses by cause, and the estimated hit
-        ratio at other capacities. They cover all namespaces, or only the tenant's with a tenant
-        token.
+        """Returns the hit ratio, the misses by cause, and the estimated hit ratio at other
+        capacities. The statistics cover all namespaces, but a client with a tenant's token sees
+        only that tenant.
         """
         return demand_of(self._native.demand())
 
@@ -744,7 +750,9 @@ def _attach(node: _core.Node, spec: BlockSpec) -> _core.Store:
 
 
 def _matched_tokens(spec: BlockSpec) -> int:
-    """Returns the number of tokens per block in a prefix match."""
+    """Returns the block size, in tokens, that `match_prefix` uses. A model's KV groups can have
+    different block sizes, and `match_prefix` looks only at the group `GroupKeys.primary`.
+    """
     if not isinstance(spec, GroupSpec):
         return spec.block_tokens
     return spec.groups[GroupKeys(spec).primary].block_tokens

@@ -21,7 +21,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.spec import BlockSpec
 
 LOOK_S: Final = 1.0
-# While a token is rotated, servers accept a second token from a file with this name suffix.
+# To allow token rotation, a server with the token file FILE also accepts the token in FILE.also.
 ALSO: Final = ".also"
 # A token shorter than this could be brute-forced offline from a recorded handshake.
 SAFE_BYTES_MIN: Final = 16
@@ -54,11 +54,11 @@ def _of_cluster(token: bytes) -> bytes:
 
 
 class Token:
-    """Holds a secret, given directly or as a file. A file is watched until the Token is closed or
-    garbage-collected.
+    """Holds an authentication token, given directly or in a file. The file is reread every second
+    until the Token is closed or garbage-collected.
 
-    The callback receives (level, message) when the token changes, when its file becomes unusable,
-    and when a server's token is too short. Raises InvalidArgument.
+    The Token calls `report(level, message)` to log a changed token or an unusable file. A server
+    also logs a token that is too short. Raises InvalidArgument.
     """
 
     def __init__(
@@ -67,7 +67,8 @@ class Token:
         self._source = source.absolute() if isinstance(source, Path) else source
         self._report, self._server = report, server
         self._trouble = ""
-        self.secrets = self._read(source)  # The current secret comes first.
+        # `secrets` is (token,), or (token, second token) on a server during token rotation.
+        self.secrets = self._read(source)
         self.native = _core.Token(*self.secrets)
         self._warn_if_short()
         if isinstance(source, Path):
@@ -92,9 +93,11 @@ class Token:
     def tenant_of(
         self, authorization: str, generation_of: Callable[[str], int | None] = lambda _: 0
     ) -> str | None:
-        """Authenticates an `authorization` header. Returns the tenant's name, "" for the cluster
-        token, or None for an invalid token. `generation_of` returns how often a tenant's token was
-        revoked, or None if that is unknown.
+        """Checks the token in an `authorization` header, and returns its tenant's name. Returns ""
+        for the cluster's token, and None for an invalid token.
+
+        `generation_of(tenant)` must return how many times the tenant's token has been revoked. If
+        it returns None (unknown), the token is rejected.
         """
         given = authorization.encode(errors="replace")
         borne = given.removeprefix(b"Bearer ")
@@ -139,7 +142,9 @@ class _Watcher:
         self.forget()
 
     def forget(self) -> None:
-        """Resets the watcher. A forked child needs this, since it does not inherit the thread."""
+        """Resets the watcher to its initial state. A forked child calls this, because it does not
+        inherit the thread that rereads token files.
+        """
         self._lock = threading.Lock()
         self._tokens: weakref.WeakSet[Token] = weakref.WeakSet()
         self._running = False

@@ -134,10 +134,12 @@ class Transfer(Generic[T]):
             self._collect()
 
     def _abandon(self, error: BaseException) -> _Steps:
-        """Cancels the transfer, and raises `error` once all cancelled transfers have stopped.
+        """Cancels this transfer, waits until every cancelled transfer has stopped, and raises
+        `error`.
 
-        Waiting for only this transfer would be unsafe. A cancelled `asyncio.gather` returns as soon
-        as one task ends, and its caller may then reuse buffers that the other transfers still use.
+        Suppose that a caller cancels an `asyncio.gather` of two gets. The gather returns as soon as
+        one get raises, and the caller may then reuse both buffers. So each get must also wait for
+        the other.
         """
         import asyncio
 
@@ -157,11 +159,13 @@ class Transfer(Generic[T]):
             _ending.discard(self)
         raise error
 
-    # The methods below make a Transfer a coroutine, so that asyncio can cancel it directly.
-    # __await__ alone is not enough, because it never runs if a task is cancelled before starting.
-
     def send(self, value: None) -> Any:
-        """Implements the coroutine protocol: an asyncio task calls this to resume waiting."""
+        """An asyncio task calls this to start or resume waiting for the transfer.
+
+        A task that is cancelled before it starts never runs `__await__`, so its transfer would keep
+        running. Transfer therefore has the coroutine methods `send`, `throw` and `close`, which let
+        asyncio cancel it directly.
+        """
         import asyncio
 
         return _steps_by_task.setdefault(asyncio.current_task(), self.__await__()).send(value)
@@ -195,7 +199,7 @@ class Transfers:
         self._awaited: dict[asyncio.Future[None], Transfer[Any]] = {}
         # This dict counts the pending futures of each event loop.
         self._loops: dict[asyncio.AbstractEventLoop, int] = {}
-        # The eventfd is cached, because a task may await a transfer after the store closes.
+        # Cache the eventfd: `await_fd()` raises after the store closes, but tasks may still wait.
         self._fd = -1
 
     def awaiting(self, transfer: Transfer[Any]) -> asyncio.Future[None]:
@@ -228,7 +232,9 @@ class Transfers:
                 self.forget(future)
 
     def forget(self, future: asyncio.Future[None]) -> None:
-        """Stops tracking a future. An event loop without futures stops watching the eventfd."""
+        """Unregisters a future that was waiting for a transfer. If it was the last one on its event
+        loop, that loop stops watching the store's eventfd.
+        """
         with self.lock:
             if self._awaited.pop(future, None) is None:
                 return

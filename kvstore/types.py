@@ -37,7 +37,7 @@ class Status(enum.IntEnum):
     in lower case, such as "miss".
     """
 
-    OK = 0  # The operation succeeded, and the byte count is the block's length.
+    OK = 0  # The operation succeeded. After a get, `nbytes` gives the block's length.
     EXISTS = 1  # A put found the block already cached; the first writer wins.
     MISS = 2  # The block is not cached.
     OUT_OF_SPACE = 3  # The store is full, and no block could be evicted in time.
@@ -151,16 +151,17 @@ class GetResult(Statuses):
 class Listed:
     """Describes one block in the result of `store.list()`."""
 
-    key: BlockKey  # This is the block's key.
-    length: int  # The block has this many bytes.
-    text: str | bytes | None  # This is the block's string key, or None if it has none.
+    key: BlockKey  # `key` can be passed to calls such as `get` and `remove`.
+    length: int  # `length` is the block's size in bytes.
+    text: str | bytes | None  # `text` is the string that was used as the block's key, if any.
     pinned: bool  # If true, at least one client has pinned the block.
-    kept: bool  # If true, the block has a persistent pin (`keep=True`).
+    kept: bool  # If true, the block has a pin that outlives its client (`pin(keep=True)`).
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkPath:
-    """Describes one path of `store.paths()`. Its counters reset when the store reconnects.
+    """Describes one network path, which leads from a local NIC to one of a node's addresses.
+    `store.paths()` lists them. The counters reset when the store reconnects.
 
     state: "active", "standby" (a preferred path is up), "probing" (not used yet, or failed once) or
         "down" (the path or its node does not respond).
@@ -169,65 +170,69 @@ class NetworkPath:
         socket.
     """
 
-    node: str  # This is the address that identifies the node in the cluster.
-    address: str  # This is the remote address that the path connects to.
-    nic: str  # This is the local NIC; it may be empty until the path's first successful use.
+    node: str  # `node` is the address that identifies the node in the cluster.
+    address: str  # A node can have several addresses, and this network path leads to `address`.
+    nic: str  # `nic` names the local NIC. It may be empty until a transfer has succeeded.
     state: str
     near: str
-    sent_bytes: int  # This many bytes were sent over the path.
-    received_bytes: int  # This many bytes were received over the path.
-    failures: int  # The path has failed this many times.
+    sent_bytes: int  # `sent_bytes` counts the bytes sent to the node over this network path.
+    received_bytes: int  # `received_bytes` counts the bytes received over this network path.
+    failures: int  # `failures` counts how many times this network path has failed.
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """A node's memory use and counters. Counters only grow."""
+    """A node's memory use and counters. A node's counters only grow. For a cluster, sizes and
+    counters are summed over the reachable nodes.
+    """
 
-    blocks: int  # This store's namespace has this many committed blocks.
-    bytes: int  # The namespace's committed blocks have this many payload bytes.
-    version: int  # This is the namespace's version, which `clear()` increments.
-    capacity_bytes: int  # This much of the DRAM pool has been allocated so far.
-    pool_bytes: int  # This is the full size of the DRAM pool.
-    free_bytes: int  # This much of the DRAM pool is free.
-    taken_bytes: int  # The slots in use occupy this much DRAM, including padding.
-    largest_free_bytes: int  # The largest contiguous free space has this size.
-    slots: int  # This many slots are in use across all namespaces.
-    granted_blocks: int  # This many blocks are reserved for puts in progress.
-    stuck_bytes: int  # Puts that have timed out still occupy this many bytes.
-    leased_blocks: int  # Readers hold leases on this many blocks.
-    pinned_blocks: int  # This many blocks are pinned against eviction.
-    view_bytes: int  # Zero-copy views hold this much DRAM.
-    view_bytes_max: int  # Zero-copy views may hold at most this much DRAM.
-    requested: int  # Lookups have asked for this many blocks.
-    hits: int  # Lookups have found this many blocks.
-    commits: int  # This many blocks were stored.
-    evictions: int  # This many blocks were evicted.
-    removals: int  # This many blocks were removed on request.
-    corrupt: int  # This many blocks failed a checksum.
-    scrubbed: int  # This many blocks were verified in the background.
-    ssd_capacity_bytes: int  # The SSD tier has this size; 0 means that there is none.
-    ssd_bytes: int  # The SSD tier holds this many payload bytes.
-    ssd_blocks: int  # The SSD tier holds this many blocks.
-    ssd_admitted_bytes: int  # This much payload was written to the SSD tier since the start.
-    ssd_written_bytes: int  # This is `ssd_admitted_bytes` with each block rounded up to 4 KiB.
-    ssd_read_bytes: int  # This many bytes were read from the SSD tier.
-    ssd_passed_over: int  # This many evicted blocks were dropped because the SSD was too slow.
-    ssd_refused: int  # This many evicted blocks were not admitted to the SSD (policy or size).
-    ssd_errors: int  # The SSD tier has had this many I/O errors.
+    blocks: int  # `blocks` is the number of blocks that the client's namespace has in DRAM.
+    bytes: int  # `bytes` is the size of the namespace's blocks in DRAM, without padding.
+    version: int  # `version` goes up each time `clear()` empties the namespace.
+    capacity_bytes: int  # `capacity_bytes` is the part of the DRAM pool that is ready for use.
+    pool_bytes: int  # `pool_bytes` is the full size of the DRAM pool.
+    free_bytes: int  # `free_bytes` is the free DRAM: `capacity_bytes` minus `taken_bytes`.
+    taken_bytes: int  # `taken_bytes` is the DRAM that all blocks occupy, including padding.
+    largest_free_bytes: int  # `largest_free_bytes` is the largest contiguous free space in DRAM.
+    slots: int  # `slots` is the number of blocks that occupy DRAM, across all namespaces.
+    granted_blocks: int  # `granted_blocks` is the number of blocks that puts are still writing.
+    stuck_bytes: int  # `stuck_bytes` is the DRAM that is still reserved for timed-out puts.
+    leased_blocks: int  # `leased_blocks` is the number of blocks that readers hold leases on.
+    pinned_blocks: int  # `pinned_blocks` is the number of blocks pinned against eviction.
+    view_bytes: int  # `view_bytes` is the DRAM that clients hold for zero-copy reads.
+    view_bytes_max: int  # `view_bytes_max` limits the DRAM that clients hold for zero-copy reads.
+    requested: int  # `requested` counts the blocks that lookups have asked for.
+    hits: int  # `hits` counts the blocks that lookups have found.
+    commits: int  # `commits` counts the blocks that have been stored.
+    evictions: int  # `evictions` counts the blocks evicted from DRAM, even if they moved to SSD.
+    removals: int  # `removals` counts the blocks that were removed on request.
+    corrupt: int  # `corrupt` counts the blocks that failed a checksum.
+    scrubbed: int  # `scrubbed` counts the blocks whose checksums were verified in the background.
+    ssd_capacity_bytes: int  # `ssd_capacity_bytes` is the SSD tier's size, or 0 without an SSD.
+    ssd_bytes: int  # `ssd_bytes` is the size of the blocks now on SSD, without padding.
+    ssd_blocks: int  # `ssd_blocks` is the number of blocks now on SSD.
+    ssd_admitted_bytes: int  # `ssd_admitted_bytes` counts bytes written to SSD, without padding.
+    ssd_written_bytes: int  # `ssd_written_bytes` is `ssd_admitted_bytes` plus padding to 4 KiB.
+    ssd_read_bytes: int  # `ssd_read_bytes` counts the bytes read from SSD.
+    ssd_passed_over: int  # `ssd_passed_over` counts evicted blocks lost because the SSD was busy.
+    ssd_refused: int  # `ssd_refused` counts blocks too large for the SSD or rejected by its policy.
+    ssd_errors: int  # `ssd_errors` counts the SSD tier's I/O errors.
     ssd_on: bool  # If true, at least one disk of the SSD tier works.
     pages: str  # The pool's pages are "hugetlb", "transparent huge" or "4 KiB".
     populating: bool  # If true, the DRAM pool is still being allocated.
-    ssd_disks: int = 0  # The SSD tier has this many disks.
-    ssd_disks_off: int = 0  # This many disks have failed, or were missing at the start.
-    pins_refused: int = 0  # This many pins were refused because their tenant was at its limit.
-    compacted_bytes: int = 0  # This many bytes were moved to defragment the DRAM pool.
-    ssd_daily_bytes: int = 0  # On average, the SSD tier has written this much per day.
-    kept_blocks: int = 0  # This many blocks in DRAM survived a warm restart.
-    held_bytes: int = 0  # After a warm restart, old clients may still be using this much DRAM.
+    ssd_disks: int = 0  # `ssd_disks` is the number of disks in the SSD tier.
+    ssd_disks_off: int = 0  # `ssd_disks_off` counts disks that failed or were missing at startup.
+    pins_refused: int = 0  # `pins_refused` counts attempts to pin more than a tenant is allowed.
+    compacted_bytes: int = 0  # `compacted_bytes` counts the bytes moved to defragment DRAM.
+    ssd_daily_bytes: int = 0  # `ssd_daily_bytes` is the average amount written to SSD per day.
+    kept_blocks: int = 0  # `kept_blocks` counts the DRAM blocks that survived the node's restart.
+    held_bytes: int = 0  # `held_bytes` is DRAM that clients from before a restart may still access.
 
 
 def shown_text(text: bytes) -> str | bytes | None:
-    """Returns a block's name as str, as bytes if it is not UTF-8, or None if there is no name."""
+    """Decodes the string that a client used as a block's key. Returns None for an empty string,
+    and the raw bytes for invalid UTF-8.
+    """
     if not text:
         return None
     try:

@@ -34,7 +34,9 @@ def number_text(value: float) -> str:
 
 
 def row_of(outcome: Outcome) -> tuple[str, ...]:
-    """Returns a check's table row: name, paper's value, ours, error, band, verdict and caveats."""
+    """Returns a table row that compares one simulated value with the Mooncake paper's. The columns
+    are name, paper's value, our value, relative error, accepted range, verdict and caveats.
+    """
     check = outcome.check
     ours = number_text(outcome.ours)
     if outcome.spread:
@@ -59,7 +61,9 @@ def section(experiment: Experiment, outcomes: Sequence[Outcome], pictures: Seque
 
 
 def draw(plot: Plot, figures: Figures) -> str:
-    """Returns an SVG chart with simulated values in full colour, and the paper's pale or dashed."""
+    """Returns an SVG chart. Simulated values are drawn in full colour, and the Mooncake paper's
+    values are pale or dashed.
+    """
     ours = [[figures.get(name, math.nan) for name in each.ours] for each in plot.series]
     values = [v for each in (*ours, *(s.paper for s in plot.series)) for v in each if v == v]
     top = max(values) * 1.05 or 1.0
@@ -110,7 +114,7 @@ The last column of each table says how our setup differs from the papers':
 
 
 def caveats(outcomes: Iterable[Outcome]) -> list[str]:
-    """Returns one line of explanation for each caveat that applies to the outcomes."""
+    """Returns one line for each way in which these simulations differ from the papers' setup."""
     named = {name for outcome in outcomes for name in outcome.rests_on}
     return [f"{name}: {words}" for name, words in CAVEATS.items() if name in named]
 

@@ -21,10 +21,10 @@ from kvstore.sim.model import ModelBytes
 from kvstore.sim.sample import Sample
 
 GIB: Final = 1 << 30
-# The SSD tier's file header (cpp/disk/disk_file.cc) takes this much of its capacity.
+# The SSD file's header takes SSD_HEADER_BYTES from the space for blocks (cpp/disk/disk_file.cc).
 SSD_HEADER_BYTES: Final = 1 << 20
 MONTH_HOURS: Final = 730
-# A trace is simulated at up to this many store sizes, each half as large as the previous one.
+# Besides the current store size, simulate up to SIZES others, each half as large as the last.
 SIZES: Final = 9
 
 
@@ -41,10 +41,11 @@ class Size:
     hit_ratio: float
     today: bool = False
     filled: bool = True
-    # This is the hit ratio with the alternative eviction policy, `Plan.other_policy`.
+    # `other_hit_ratio` is the hit ratio with a second eviction policy, simulated for comparison.
     other_hit_ratio: float | None = None
-    # These are the token hit ratios of the engines' caches and of the store, or None if unknown.
+    # `engine_share` is the fraction of prompt tokens that hit the engines' own caches, if known.
     engine_share: float | None = None
+    # `store_share` is the fraction of prompt tokens that the store supplies, if known.
     store_share: float | None = None
     other_store_share: float | None = None
 
@@ -52,7 +53,7 @@ class Size:
     def added_share(self) -> float:
         """Returns the fraction of prompt tokens that miss the engines' caches but hit the store.
 
-        If the engines' hits are unknown, returns the store's hit ratio as an upper bound.
+        If the engines' hits are unknown, every store hit counts, so the result may be too high.
         """
         return self.hit_ratio if self.store_share is None else self.store_share
 
@@ -78,7 +79,7 @@ class Plan:
     policy: str
     token_bytes: float
     hourly_tokens: float | None
-    period_s: float  # The observed traffic spans this long.
+    period_s: float  # The estimates are based on `period_s` seconds of traffic.
     # This warning is set if the predicted hit ratio disagrees with the measured one.
     doubt: str = ""
     # `other_policy` is a second eviction policy that is simulated for comparison.
@@ -127,9 +128,9 @@ class Prices:
 
 
 def _tiers(total_bytes: int, dram_bytes: int, on_ssd: bool) -> tuple[int, int]:
-    """Divides a store size into (DRAM bytes, SSD bytes).
+    """Splits `total_bytes` into (DRAM bytes, SSD bytes).
 
-    If `on_ssd` is True, DRAM is capped at `dram_bytes` and the rest is SSD. Otherwise all is DRAM.
+    With `on_ssd`, everything beyond `dram_bytes` goes to SSD. Without it, the store uses only DRAM.
     """
     dram = min(total_bytes, dram_bytes) if on_ssd else total_bytes
     return dram, total_bytes - dram
@@ -168,10 +169,10 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
 
 
 def _with_live_shares(plan: Plan, demand: Demand) -> Plan:
-    """Adds separate hit ratios for the engines' caches and for the store to each store size.
+    """Splits the predicted hits at each store size between the engines' own caches and the store.
 
-    The engines keep their measured hit ratio, because it is assumed not to depend on the store's
-    size. Any predicted gain or loss is therefore applied to the store's measured hit ratio.
+    We assume that resizing the store does not change the engines' hits. Say the engines now serve
+    30% of tokens and the store 20%. If a larger store gains 5 points, the split is 30% and 25%.
     """
     today, shares = demand.curve.at(1), lasting_shares(demand)
     if today is None or shares is None:
@@ -199,10 +200,9 @@ def _hits(
 ) -> list[int]:
     """Returns how many blocks each request hits in a store with the given DRAM and SSD sizes.
 
-    Some blocks are in both tiers, so the simulated capacity is less than the sum of the two. The
-    SSD tier supports no eviction policy but "adaptive". With any other policy, a store that is
-    mostly SSD is therefore simulated as LRU.
+    Some blocks are in both tiers, so the simulated capacity is less than the sum of the two.
     """
+    # A store that is mostly SSD can evict only by "adaptive" or LRU, so use LRU for other policies.
     name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
     ssd_bytes = max(0, ssd_bytes - SSD_HEADER_BYTES)
     ssd_share = ssd_bytes / max(1, dram_bytes + ssd_bytes)

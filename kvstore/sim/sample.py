@@ -15,7 +15,7 @@ from kvstore.replay.workload import Request
 from kvstore.sim.cache import hit_blocks
 
 WHOLE_IDS_MAX: Final = 2_000_000
-# Sampling leaves an average prompt at least this many blocks, so rounding errors stay under 1%.
+# Sample at least PROMPT_BLOCKS_MIN blocks of an average prompt, to keep rounding errors under 1%.
 PROMPT_BLOCKS_MIN: Final = 128
 
 
