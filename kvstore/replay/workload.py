@@ -26,7 +26,7 @@ from kvstore.replay.request import Request as Request
 from kvstore.replay.trace.chains import count_distinct
 from kvstore.replay.trace.reader import TraceOptions, load_trace
 
-REQUESTS_MAX: Final = 100_000_000  # A generated trace has at most this many requests.
+REQUESTS_MAX: Final = 100_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ def write_trace(path: str | os.PathLike[str], requests: Iterable[Request]) -> in
     target = Path(path)
     rows = 0
     try:
-        # The final rename must not replace a folder, a device or a pipe.
+        # A temporary file will replace `target`, so refuse a folder, a device or a pipe.
         if not target.name or (target.exists() and not target.is_file()):
             raise InvalidArgument(f"{target}: not a regular file; name a file to write")
         part = target.with_name(target.name + ".part")
@@ -114,29 +114,31 @@ def write_trace(path: str | os.PathLike[str], requests: Iterable[Request]) -> in
 class Workload:
     """Holds the parameters of a synthetic trace, with lengths in tokens.
 
-    The defaults give a block hit ratio of about 0.58 if all blocks fit in the cache, and 0.37 if a
-    fifth of them fit.
+    With the defaults, an unlimited cache has a block hit ratio of about 0.58. A cache that holds
+    20% of the trace's blocks reaches about 0.37.
     """
 
-    rate_per_s: float = 4.0  # Requests of all kinds arrive as one Poisson process at this rate.
-    # This fraction of requests are tool calls; in Mooncake's tool and agent trace it is 0.54.
+    rate_per_s: float = 4.0  # `rate_per_s` is the mean request rate of chats plus tool calls.
+    # `tool_share` is the fraction of requests that are tool calls (0.54 in Mooncake's agent trace).
     tool_share: float = 0.2
-    # There are this many shared tool prompts, with popularity proportional to 1/rank.
+    # `tools` is the number of distinct tools. Their popularity follows Zipf's law.
     tools: int = 6
-    # Tool prompts have 5 to 12 blocks, as in the Mooncake paper's workload.
+    # All calls to one tool share a prefix of 5 to 12 blocks, as in the Mooncake paper's workload.
     tool_prompt_tokens: tuple[int, int] = (2_560, 6_144)
-    tool_own_tokens: int = 900  # A tool call adds this many unique tokens on average.
+    # `tool_own_tokens` is the mean number of tokens that follow a tool call's shared prefix.
+    tool_own_tokens: int = 900
     tool_output_tokens: tuple[int, int] = (3, 50)
-    system_prompts: int = 3  # All chats share this many distinct system prompts.
+    system_prompts: int = 3  # `system_prompts` is the number of distinct system prompts.
     # Only full blocks are shared, so a system prompt shorter than one block gets no cache hits.
     system_prompt_tokens: tuple[int, int] = (400, 1_800)
-    # This many chats are active at once. A higher value puts a chat's turns further apart.
+    # `open_chats` is the number of concurrent chats. More chats mean longer gaps between turns.
     open_chats: int = 120
-    first_tokens: int = 4_500  # A chat's first question has this mean length, including documents.
-    turn_tokens: int = 1_200  # Each later question of a chat has this mean length.
-    # A chat's answers have this mean length, and become part of the next turn's prompt.
+    # `first_tokens` is the mean length of a chat's first question, including attached documents.
+    first_tokens: int = 4_500
+    turn_tokens: int = 1_200  # `turn_tokens` is the mean length of a follow-up question.
+    # `output_tokens` is the mean length of a chat answer, which becomes part of the next prompt.
     output_tokens: int = 350
-    turns: float = 4.0  # A chat has this many turns on average.
+    turns: float = 4.0  # `turns` is the mean number of requests per chat.
     input_tokens_max: int = 32_768  # A chat ends when its history reaches this length.
 
     def __post_init__(self) -> None:
@@ -163,14 +165,17 @@ class Workload:
 
 @dataclass(slots=True)
 class _Prompt:
-    """Represents a growing prompt. `full_ids` has the ids assigned to its full blocks so far."""
+    """Holds a synthetic prompt's current length, and the ids of its full blocks."""
 
     tokens: int
     full_ids: list[int] = field(default_factory=list)
 
 
 class _Generator:
-    """Generates requests one at a time, drawing from a single PCG64 stream in a fixed order."""
+    """Generates synthetic requests one at a time.
+
+    All random numbers come from one stream, so reordering the draws would change every trace.
+    """
 
     def __init__(self, seed: int, workload: Workload) -> None:
         self.random = np.random.Generator(np.random.PCG64(seed))
@@ -221,7 +226,7 @@ class _Generator:
         return [_Prompt(int(length)) for length in lengths]
 
     def _shared_ids(self, prompt: _Prompt) -> list[int]:
-        """Returns a shared prompt's full block ids, in a new list that the caller may extend."""
+        """Returns the ids of the prompt's full blocks, as a copy that the caller may extend."""
         self._name_full_blocks(prompt)
         return list(prompt.full_ids)
 
@@ -253,11 +258,11 @@ class _Generator:
 
 
 def make_trace(seed: int, requests: int, workload: Workload | None = None) -> list[Request]:
-    """Generates a trace of `requests` rows with Poisson arrivals.
+    """Generates a trace of chats and tool calls, with Poisson arrivals.
 
-    The trace mixes growing chats that share system prompts, and tool calls with long shared prompts
-    and short outputs. Equal arguments give equal traces. Raises InvalidArgument for an invalid seed
-    or count.
+    A chat starts with a shared system prompt, and grows with each turn. A tool call has a long
+    shared prefix and a short output. Equal arguments give equal traces. Raises InvalidArgument for
+    an invalid seed or count.
     """
     if not 1 <= requests <= REQUESTS_MAX:
         raise InvalidArgument(f"a trace has 1 to {REQUESTS_MAX:,} requests, not {show(requests)}")

@@ -21,7 +21,8 @@ from kvstore.errors import InvalidArgument
 from kvstore.replay.workload import Request
 
 NEVER: Final = 1 << 40  # A block that is never used again gets this value as its time of next use.
-# Prompts have fewer blocks than this, so a request number and a block position fit in one integer.
+# DEPTHS is the maximum number of blocks in a prompt.
+# `request * DEPTHS + depth` sorts blocks by request, and then by position in the prompt.
 DEPTHS: Final = 1 << 20
 
 
@@ -32,8 +33,8 @@ class Cache(Protocol):
         """Serves a request. Returns the number of prefix blocks hit, and the evicted ids."""
 
 
-# A rank function gives each block a score, and the block with the lowest score is evicted first.
-# A rank function takes a block's use count, last use, position in the prompt, and next use.
+# A `Rank` function gives each block a score, and the block with the lowest score is evicted first.
+# A block's eviction score is a function of (use count, last use, position in prompt, next use).
 Rank = Callable[[int, int, int, int], int]
 
 
@@ -53,25 +54,25 @@ def rank_lfu_plain(count: int, request: int, depth: int, _next: int) -> int:
 
 
 def rank_length_aware_plain(count: int, request: int, depth: int, _next: int) -> int:
-    """Evicts the least frequently used block.
+    """Evicts the least frequently used block. In a tie, the block with the highest age goes first.
 
-    Ties are broken by evicting the block with the highest value of age + 100 * depth. Age is the
-    number of requests since the block's last use, and depth is its position in the prompt.
+    Age is counted in requests since the last use. To evict the ends of prompts sooner, each block
+    gets an extra age of 100 times its position in the prompt.
     """
     return (count << 40) + request - 100 * depth
 
 
 class RankedCache:
-    """Simulates a cache that evicts the lowest-ranked block. A block is reranked on each use."""
+    """Simulates a cache that scores a block on each use, and evicts the lowest score first."""
 
     def __init__(self, capacity_blocks: int, rank: Rank, next_requests: Iterator[list[int]]):
         self._capacity = capacity_blocks
         self._rank = rank
         self._next_requests = next_requests
         self._request = 0
-        self._held: dict[int, int] = {}  # `_held` maps each cached block's id to its current rank.
+        self._held: dict[int, int] = {}  # `_held` maps each cached block to its eviction score.
         self._counts: Counter[int] = Counter()
-        # This heap of (rank, id) may contain stale entries, which eviction skips.
+        # `_order` is a heap of (eviction score, block id). Eviction skips its outdated entries.
         self._order: list[tuple[int, int]] = []
 
     def use(self, ids: Sequence[int], _time_ms: int = 0, /) -> tuple[int, list[int]]:
@@ -81,7 +82,8 @@ class RankedCache:
         evicted: list[int] = []
         for depth, (key, following) in enumerate(zip(ids, next(self._next_requests), strict=True)):
             if depth == self._capacity and rank is rank_optimum:
-                break  # As on a real node, only the first blocks of an oversized prompt are cached.
+                # The prompt is larger than the whole cache. Keep its first blocks, as a node does.
+                break
             while key not in held and len(held) >= self._capacity:
                 least, victim = heapq.heappop(order)
                 if held.get(victim) == least:
@@ -112,7 +114,11 @@ ALL_POLICIES: Final = (*_core.POLICIES, *RANKS)
 def make_cache(
     policy: str, capacity_blocks: int, trace: Sequence[Sequence[int]], ssd_share: float = 0
 ) -> Cache:
-    """Creates a cache with the named policy. The policies in RANKS need the `trace` in advance."""
+    """Creates a simulated cache with the named eviction policy.
+
+    `trace` must list the prompts that the cache will serve, in order. The "optimum" policy uses it
+    to look ahead.
+    """
     if policy in _core.POLICIES:
         return _core.PolicyCache(policy, capacity_blocks, ssd_share)
     if policy not in RANKS:

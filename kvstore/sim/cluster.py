@@ -24,18 +24,19 @@ from kvstore.replay.replay import due_times_s
 from kvstore.replay.workload import Request
 from kvstore.sim.engine import MODES, Engine, Served
 
-SAMPLE_S: Final = 15.0  # The prefill and decode loads are sampled at this interval.
+SAMPLE_S: Final = 15.0  # SAMPLE_S is the interval between samples of the cluster's load.
 DRAM_BLOCKS: Final = 5_859  # At 160 MiB per block, each instance caches about 1 TB.
 
 
 @dataclass(slots=True)
 class Run:
-    """Holds a simulation's results. `loads` has a (prefill, decode) sample every SAMPLE_S."""
+    """Holds a simulation's results."""
 
     served: list[Served]
+    # `loads` holds periodic samples of (prefill load, decode load). At 1.0, the SLO is just met.
     loads: list[tuple[float, float]] = field(default_factory=list)
     copied_blocks: int = 0
-    # `late_s` is the total delay that a slow host added to the requests in `kvstore sim live`.
+    # In a real-time run, `late_s` is the total time by which the requests fell behind schedule.
     late_s: float = 0.0
 
 
@@ -75,7 +76,7 @@ class _PrefillInstances:
         return begin_s + latency_s, evicted
 
     def _copy(self, now: float, request: Served, decision: Decision, own_blocks: int) -> float:
-        """Queues the copy of the missing blocks from their source, and returns its end time."""
+        """Simulates fetching a cached prefix from another instance. Returns the completion time."""
         route = decision.route
         assert route.source is not None
         last = request.keys[route.cached_blocks - 1]
@@ -109,7 +110,8 @@ def serve(
     engines = [Engine(options.cost) for _ in range(options.decode_instances)]
     decisions: dict[int, Decision] = {}
     run = Run(list(requests))
-    # Each event is a tuple of (time, sequence number, prefilled request or None, decode engine).
+    # An event is (time, sequence number, request, decode engine).
+    # An event either hands a prefilled request to a decode engine, or just wakes that engine.
     events: list[tuple[float, int, Served | None, int]] = []
     arrivals = iter(requests)
     arrival = next(arrivals, None)
@@ -142,7 +144,7 @@ def serve(
             for request in engine.wake(now):
                 conductor.finished(decisions.pop(request.number), request.tokens)
         else:
-            continue  # This wake-up is stale, because the engine has been rescheduled.
+            continue  # The engine's wake-up time has changed since this event was queued.
         if engine.next_s < math.inf:
             heappush(events, (engine.next_s, order, None, number))
             order += 1
@@ -156,7 +158,10 @@ def serve_colocated(
     mode: str = "whole",
     cost: CostModel = A800_LLAMA_70B_SERVED,
 ) -> Run:
-    """Simulates colocated instances, sending each request to the one with the fewest requests."""
+    """Simulates a cluster in which every engine does both prefill and decode.
+
+    Each request goes to the engine with the fewest unfinished requests.
+    """
     if instances < 1 or mode not in MODES:
         raise InvalidArgument(f"use 1 instance or more, in one of the modes {', '.join(MODES)}")
     engines = [Engine(cost, mode) for _ in range(instances)]
@@ -171,7 +176,7 @@ def serve_colocated(
         else:
             now, number = heappop(events)
             if engines[number].next_s != now:
-                continue  # This wake-up is stale, because the engine has been rescheduled.
+                continue  # The engine's wake-up time has changed since this event was queued.
             engines[number].wake(now)
         if engines[number].next_s < math.inf:
             heappush(events, (engines[number].next_s, number))

@@ -26,14 +26,15 @@ from kvstore.replay.workload import BLOCK_TOKENS
 
 MODES: Final = ("whole", "prefix", "chunked", "single")
 CHUNK_TOKENS: Final = 2_048
-# A simulated engine's prefix cache in GPU memory holds this many blocks.
+# PREFIX_BLOCKS is the capacity of a simulated engine's prefix cache in GPU memory.
 PREFIX_BLOCKS: Final = 1_000
-BATCH_MAX: Final = 256  # This limit on the requests in a batch is a common default of engines.
+# BATCH_MAX is a typical engine's batch size limit. Prefills wait while the batch is full.
+BATCH_MAX: Final = 256
 
 
 @dataclass(slots=True, eq=False)
 class Served:
-    """Holds a simulated request and its outcome. A time is negative until it is known."""
+    """Holds a simulated request and its outcome. A timestamp of -1 means "not yet"."""
 
     number: int
     arrived_s: float
@@ -46,7 +47,7 @@ class Served:
     finished_s: float = -1.0
     tbt_s: float = 0.0  # `tbt_s` is the mean of the request's slowest 10% of inter-token latencies.
     refused: str | None = None
-    # `first_step_run` marks where this request's decoding starts in the engine's step history.
+    # `first_step_run` is the index in the engine's step log at which this request began decoding.
     first_step_run: int = 0
 
     @property
@@ -69,7 +70,7 @@ class _StepRun:
     steps: int
     step_s: float
     began_s: float
-    waited_s: float  # `waited_s` is how long prefills delayed the first of these decode steps.
+    waited_s: float  # `waited_s` is the time that the batch spent waiting for prefills to finish.
 
 
 class Engine:
@@ -79,7 +80,7 @@ class Engine:
 
     def __init__(self, cost: CostModel, mode: str = "whole") -> None:
         self.next_s = math.inf
-        # Loading cached KV is free here, because it is already in GPU memory.
+        # This engine caches KV only in GPU memory, so loading a cached prefix takes no time.
         self._cost = replace(cost, load_bytes_per_s=math.inf)
         self._mode = mode
         self._cache = _core.PolicyCache("lru", PREFIX_BLOCKS) if mode == "prefix" else None
@@ -96,7 +97,7 @@ class Engine:
         self._step = 0
         self._since_s = 0.0  # `_since_s` is the time of the engine's last simulation event.
         self._step_s = 0.0
-        # `_steps` is the number of decode steps to run before the next simulation event.
+        # `_steps` is the number of decode steps that the next call to `wake` will complete.
         self._steps = 0
         self._step_runs: list[_StepRun] = []
         # `_waited_s` is the time spent on prefills since the last decode step.

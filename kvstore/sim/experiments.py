@@ -23,12 +23,12 @@ from kvstore.sim.cluster import requests_of
 from kvstore.sim.figures import Figures, Prompts, figures_of, highest_rates, simulate
 from kvstore.text import read_toml
 
-LAYERS: Final = 80  # The 70B model in the Mooncake papers has this many layers.
-# Some traces of the Mooncake papers are unavailable. Their substitutes have this file name prefix.
+LAYERS: Final = 80  # The 70B model in the Mooncake papers has 80 layers.
+# A trace file named `standin_*` is our substitute for a Mooncake trace that is unavailable.
 STAND_IN: Final = "standin_"
-# A result counts as reproduced only if its relative error from the paper is within this limit.
+# To count as reproduced, a simulated result must be within 25% of the paper's value.
 NEAR: Final = 0.25
-# KV moves from prefill to decode at this rate in Figure 14 of Mooncake's FAST 2025 paper.
+# Figure 14 of Mooncake's FAST 2025 paper shows 47 GB/s for KV transfers from prefill to decode.
 STORE_BYTES_PER_S: Final = 47e9
 
 
@@ -38,19 +38,23 @@ class Check:
 
     what: str
     figure: str
-    # If set, the checked metric is divided by the metric with this name.
+    # To check a ratio of two metrics, `figure` names the numerator and `over` the denominator.
     over: str = ""
     paper: float
     low: float = -math.inf
     high: float = math.inf
-    stretch: bool = False  # A stretch goal is a result that has not been reproduced yet.
-    # If True, the simulation was tuned to this value, so a match proves nothing and is not scored.
+    # `stretch` marks a result from the paper that the simulator does not reproduce yet.
+    stretch: bool = False
+    # `picked` means that the simulator was tuned to pass this check, so the check is not scored.
     picked: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Series:
-    """Defines a plotted series, with the paper's value and our metric's name for each x value."""
+    """Defines one data series of a chart.
+
+    `paper` lists the published y values. `ours` names the simulated metrics to plot beside them.
+    """
 
     name: str
     paper: Sequence[float]
@@ -73,7 +77,7 @@ class Experiment:
 
     name: str
     title: str
-    about: str  # This text describes the settings that had to be assumed or fitted.
+    about: str  # `about` describes the experiment and its assumptions for the report.
     kind: str
     runs: Mapping[str, Mapping[str, Any]]
     checks: Sequence[Check]
@@ -85,28 +89,25 @@ class Experiment:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """Holds the simulator's result for one value that a paper reports.
-
-    `spread` is half the range of the results across seeds. The `rests_on` field lists how the setup
-    differs from the paper's, as keys of CAVEATS.
-    """
+    """Holds the simulator's result for one value that a paper reports."""
 
     check: Check
     ours: float
-    spread: float
+    spread: float  # `spread` is (max - min) / 2 of the results from different seeds.
+    # `rests_on` lists how our setup differs from the paper's, such as using a substitute trace.
     rests_on: tuple[str, ...] = ()
 
     @property
     def holds(self) -> bool:
-        """Returns whether the simulated value is within the check's inclusive range."""
+        """Returns whether the simulated value is within the accepted range."""
         return self.check.low <= self.ours <= self.check.high
 
     @property
     def reproduced(self) -> bool:
         """Returns whether the simulation reproduces the paper's value.
 
-        The relative error must be at most NEAR, and the value must be in the check's range. A
-        one-sided range confirms only a trend, so it never counts as a reproduction.
+        The result must be in the accepted range, and within 25% of the paper's value. An open-ended
+        range such as "at least 2" confirms only a trend, so it always gives False.
         """
         check = self.check
         two_sided = math.isfinite(check.low) and check.low != 0 and math.isfinite(check.high)
@@ -170,9 +171,10 @@ class Traces:
 def run_experiment(
     experiment: Experiment, traces: Traces, progress: Callable[[], None] = lambda: None
 ) -> tuple[list[Outcome], Figures]:
-    """Runs an experiment, and returns its checks' outcomes and its metrics averaged over seeds.
+    """Runs an experiment once per seed, and averages the results.
 
-    Calls `progress` after each seed. Raises InvalidArgument for an invalid experiment.
+    Returns the comparisons with the paper, and all metrics. Calls `progress` after each seed.
+    Raises InvalidArgument for an invalid experiment.
     """
     if experiment.kind not in KINDS:
         raise InvalidArgument(
@@ -204,7 +206,7 @@ def _value(check: Check, figures: Figures) -> float:
 def _serve(experiment: Experiment, traces: Traces, seed: int) -> Figures:
     """Simulates a cluster for each configuration in the experiment, and returns the metrics.
 
-    Only the random router uses the seed, so configurations with other routers run only for seed 0.
+    Only the random router depends on the seed. The other routers therefore run just once.
     """
     figures: Figures = {}
     for name, given in experiment.runs.items():
@@ -257,7 +259,10 @@ def _counts(experiment: Experiment, traces: Traces, _seed: int) -> Figures:
 
 
 def _layers(experiment: Experiment, _: Traces, _seed: int) -> Figures:
-    """Computes how much saving KV slows a prefill, with and without layer-wise overlap."""
+    """Computes the extra time that a prefill needs to save its KV.
+
+    Compares saving all KV at the end with saving each layer as soon as it is computed.
+    """
     figures: Figures = {}
     for name, settings in experiment.runs.items():
         tokens = settings["tokens"]

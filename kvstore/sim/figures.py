@@ -16,20 +16,16 @@ from kvstore.sim.cluster import Run, serve, serve_colocated, within
 from kvstore.sim.engine import Served
 
 Figures = dict[str, float]
-# Ids of shared prefix blocks start at this value, so they never collide with other block ids.
+# Blocks of shared prefixes get ids from SHARED_IDS upwards. Unshared blocks get lower ids.
 SHARED_IDS: Final = 1 << 40
 
 
 def simulate(requests: Sequence[Served], settings: Mapping[str, Any]) -> Run:
-    """Runs one simulation with the settings from an experiment file.
-
-    If the settings have an `instances` key, prefill and decode are colocated. Otherwise they are
-    disaggregated, and the settings are fields of `ConductorOptions`. The `cost` key names a preset
-    cost model, and `step_request_s` overrides that field of the preset.
-    """
+    """Runs one cluster simulation with the settings from an experiment file."""
     rest = dict(settings)
     cost = preset(rest.pop("cost", A800_LLAMA_70B_SERVED.name))
     cost = replace(cost, step_request_s=rest.pop("step_request_s", cost.step_request_s))
+    # The `instances` setting selects a cluster in which every engine does both prefill and decode.
     if "instances" in rest:
         return serve_colocated(requests, cost=cost, **rest)
     return serve(requests, ConductorOptions(cost=cost, **rest))
@@ -74,16 +70,12 @@ def _load_figures(loads: Sequence[tuple[float, float]]) -> Figures:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prompts:
-    """Describes a synthetic workload of equally long prompts with Poisson arrivals.
-
-    Each prompt starts with a shared prefix that is `shared_tokens` long. The `askers` field is the
-    average number of requests with the same prefix.
-    """
+    """Describes a synthetic workload of equally long prompts with Poisson arrivals."""
 
     tokens: int
     output_tokens: int
-    shared_tokens: int = 0
-    askers: int = 1
+    shared_tokens: int = 0  # `shared_tokens` is the length of each prompt's shared prefix.
+    askers: int = 1  # `askers` is the mean number of requests that share one prefix.
     requests: int = 500
 
     def draw(self, rate_per_s: float, seed: int) -> list[Served]:
@@ -104,12 +96,10 @@ class Prompts:
 def highest_rates(
     systems: Mapping[str, Mapping[str, Any]], prompts: Prompts, rates: Sequence[float], seed: int
 ) -> Figures:
-    """Finds the highest request rate at which each system meets the SLOs of Mooncake's arXiv
-    report.
+    """Finds the highest request rate at which each simulated cluster meets the SLOs.
 
-    The limit for P90 TTFT is 10 times the baseline, and the limit for P90 TBT is 5 times. The
-    baseline is the systems' average latency at the lowest rate. A system's `judged_by` setting
-    selects which limits apply.
+    The SLOs come from Mooncake's arXiv report: P90 TTFT may rise 10-fold under load, and P90 TBT
+    5-fold. The baseline is the P90 at the lowest rate, averaged over the clusters.
     """
     measured: dict[tuple[str, float], dict[str, float]] = {}
     for name, settings in systems.items():
@@ -126,6 +116,7 @@ def highest_rates(
     }
     result: Figures = {}
     for name, settings in systems.items():
+        # The `judged_by` setting lists the SLOs that a cluster must meet: "ttft", "tbt" or both.
         judged_by = settings.get("judged_by", list(limits))
         for rate in rates:
             for each, limit in limits.items():

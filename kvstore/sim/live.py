@@ -30,7 +30,7 @@ from kvstore.sim.engine import Served
 from kvstore.sim.live_engine import BLOCK_BYTES
 
 ROUTERS: Final = ("random", "load_balancing", "kvcache_centric")
-# A run is invalid if an overloaded benchmark host adds more than this fraction of the TTFT.
+# A measurement is invalid if a slow benchmark machine inflates the mean TTFT by more than 10%.
 LATE_MAX: Final = 0.1
 # The number of concurrent chats is kept low, so that even a short trace has follow-up turns.
 OPEN_CHATS: Final = 20
@@ -45,9 +45,9 @@ class LiveOptions:
 
     engines: int = 4
     requests: int = 200
-    # This many requests arrive per second of simulated time, across all engines.
+    # `rate_per_s` is the whole cluster's request rate, per second of simulated time.
     rate_per_s: float = 4.0
-    speed: float = 10.0  # Simulated time runs this many times faster than real time.
+    speed: float = 10.0  # At a `speed` of 10, ten seconds of the trace take one real second.
     seeds: int = 1
 
     def __post_init__(self) -> None:
@@ -59,17 +59,18 @@ class LiveOptions:
 
 @dataclass(frozen=True, slots=True)
 class Compared:
-    """Holds the measured and the simulated mean TTFT for one routing policy and seed. Both are in
-    seconds of simulated time.
+    """Holds the measured and the simulated mean TTFT for one routing policy and seed.
+
+    The real run is sped up, so its TTFT is scaled back to normal speed for the comparison.
     """
 
     router: str
     seed: int
     measured_s: float
     simulated_s: float
-    cached_share: float  # This is the token hit ratio measured with real store nodes.
+    cached_share: float  # `cached_share` is the token hit ratio measured on real nodes.
     copied_blocks: int
-    # `late_s` is the mean delay per request that was caused by a slow benchmark host.
+    # `late_s` is the mean time that a request lost because the benchmark machine could not keep up.
     late_s: float
 
     @property
@@ -79,7 +80,7 @@ class Compared:
 
 
 def compare(options: LiveOptions, progress: Callable[[], None] = lambda: None) -> list[Compared]:
-    """Runs each of ROUTERS with every seed, both live and simulated.
+    """Runs each routing policy both on real nodes and in the simulator, once per seed.
 
     The seed determines the trace and the random router's choices. Calls `progress` after each
     comparison. Raises KvstoreError if a node or an engine fails.
@@ -97,7 +98,7 @@ def compare(options: LiveOptions, progress: Callable[[], None] = lambda: None) -
                     seed=seed,
                 )
                 live = serve_live(requests_of(trace), settings, nodes, options.speed)
-                # Size the simulated caches so that they never evict, like the real store nodes.
+                # The real nodes have room for every block, so the simulated caches need that too.
                 room = summarize(trace).distinct_blocks
                 simulated = serve(requests_of(trace), settings, room)
                 found.append(
@@ -118,7 +119,7 @@ def compare(options: LiveOptions, progress: Callable[[], None] = lambda: None) -
 
 @contextmanager
 def _running_nodes(count: int, traces: Sequence[Sequence[Request]]) -> Iterator[list[NodeAddress]]:
-    """Runs `count` nodes, each large enough for all blocks of the largest trace."""
+    """Starts the store nodes. Each has enough memory for all blocks of the largest trace."""
     largest = max(map(summarize, traces), key=lambda summary: summary.distinct_blocks)
     size = pool_size(ReplayOptions(block_bytes=BLOCK_BYTES), largest)
     memory = ("--dram", str(size.dram_bytes), "--reserve-blocks", str(size.reserve_blocks))

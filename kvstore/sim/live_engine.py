@@ -34,7 +34,7 @@ from kvstore.spec import BlockSpec
 
 # The emulated engine stores small blocks, and sleeps to imitate the latency of real 160 MiB blocks.
 BLOCK_BYTES: Final = 64 << 10
-# An engine waits at most this long for prefix blocks that another engine is still computing.
+# WAIT_S is the timeout for store calls, including waits for blocks from another engine.
 WAIT_S: Final = 30.0
 
 
@@ -49,14 +49,14 @@ class LiveEngine:
     ) -> None:
         self._stores, self._own = stores, stores[number]
         self._cost, self._speed = cost, speed
-        # `meant_s` is the total of intentional waits. Any further delay is due to a slow host.
+        # `meant_s` is the total time that this engine should have taken on an ideal machine.
         self.meant_s = 0.0
 
     def prefill(self, tokens: int, hash_ids: Sequence[int], source: int | None, want: int) -> Any:
         """Emulates a prefill, yields its cache hit counts, and then stores the new blocks.
 
-        If `source` is set, any missing blocks of the prefix `hash_ids[:want]` are first copied from
-        that node.
+        The router may have found a longer cached prefix on another node. In that case, `source` is
+        that node, and `want` is the prefix length in blocks. The engine fetches this prefix first.
         """
         ids = np.array(hash_ids, dtype=np.uint64)
         held = self._own.match_prefix(keys_from_ids(self._own.spec, ids)).blocks
@@ -73,7 +73,10 @@ class LiveEngine:
         self._put(ids, blocks, cached)
 
     def _copy(self, source: kvstore.Store, ids: Any, held: int) -> int:
-        """Copies the blocks `ids[held:]` to this engine's node, and returns their count."""
+        """Copies a prefix from `source` to the local node, and returns the number of blocks copied.
+
+        `held` is the number of leading blocks that the local node already has.
+        """
         asked_s = time.perf_counter()
         if not source.wait(keys_from_ids(source.spec, ids), WAIT_S):
             raise KvstoreError(f"blocks to copy did not come in {WAIT_S:g} s; use a lower --speed")
@@ -99,7 +102,10 @@ class LiveEngine:
             raise KvstoreError(f"a node did not take blocks: {result}")
 
     def _sleep(self, begun_s: float, took_s: float) -> None:
-        """Sleeps until `took_s` simulated seconds have passed since the real time `begun_s`."""
+        """Sleeps for the rest of an emulated operation, such as a prefill.
+
+        `begun_s` is its start on the real clock. `took_s` is its duration in simulated seconds.
+        """
         self.meant_s += took_s / self._speed
         time.sleep(max(0.0, begun_s + took_s / self._speed - time.perf_counter()))
 

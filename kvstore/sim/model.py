@@ -42,7 +42,7 @@ _ATTENTION: Final = {
 _RECURRENT: Final = {"linear_attention", "mamba", "M"}
 _WITHOUT_KV: Final = {"mlp", "moe", "-", "E"}
 
-# This table gives each KV dtype's bits per element, and its extra bytes per head for scale factors.
+# Each KV dtype maps to (bits per element, extra bytes per K or V vector for its scale factor).
 _FORMATS: Final[dict[str, tuple[float, int]]] = {
     **{name: (8 * size, 0) for name, size in DTYPE_BYTES.items()},
     **dict.fromkeys(("fp8", "fp8_e4m3", "fp8_e5m2", "fp8_inc"), (8, 0)),
@@ -60,8 +60,9 @@ class ModelBytes:
     """Holds a model's KV size, summed over all layers and ranks. `warnings` lists assumptions."""
 
     token_bytes: int
-    state_bytes: int = 0  # One snapshot of all recurrent layers' state has this size.
-    # The state of recurrent layers is saved only at multiples of this many tokens.
+    # `state_bytes` is the total state size of the model's recurrent layers, such as Mamba layers.
+    state_bytes: int = 0
+    # A recurrent layer's state can be saved only once every `state_tokens` tokens.
     state_tokens: int = 0
     warnings: tuple[str, ...] = ()
 
@@ -110,9 +111,10 @@ def model_bytes(model: ModelFiles, dtype: str = "auto") -> ModelBytes:
 
 
 def _check_architecture(config: _Config) -> list[str]:
-    """Returns a warning if the model's architecture is unknown, and standard attention is assumed.
+    """Checks whether this module can compute the model's KV size, and returns any warnings.
 
-    Raises ValueError if the config shows that the KV is compressed or has unknown recurrent layers.
+    An unknown architecture is treated as standard attention, with a warning. Raises ValueError if
+    the model compresses its KV or has an unknown kind of recurrent layer.
     """
     name = config.get("model_type")
     if config.get("compress_ratios"):
@@ -167,14 +169,14 @@ def _count(config: _Config, dtype: str, warnings: list[str]) -> ModelBytes:
                 )
     if not attention:
         raise ValueError("it has no attention layer")
-    # For hybrid models, vLLM raises the block size until an attention page fits a Mamba state.
+    # For hybrid models, vLLM enlarges the blocks until one is big enough to hold a Mamba state.
     aligned = -(-max(states, default=0) // (max(attention) * BLOCK_ALIGN_TOKENS))
     said = tuple(dict.fromkeys(warnings))
     return ModelBytes(sum(attention), sum(states), aligned * BLOCK_ALIGN_TOKENS, said)
 
 
 def _layers(config: _Config) -> Iterator[tuple[str, _Config]]:
-    """Yields the type and config of each layer that has its own KV cache or recurrent state."""
+    """Yields each layer's type and config. Skips the layers that reuse another layer's KV."""
     kinds = _kinds(config)
     own = {int(index): each for index, each in (config.get("per_layer_config") or {}).items()}
     for index, kind in enumerate(kinds[: len(kinds) - (config.get("num_kv_shared_layers") or 0)]):
@@ -185,7 +187,7 @@ def _layers(config: _Config) -> Iterator[tuple[str, _Config]]:
                 continue
             heads = config.number("num_attention_heads") // block.number("n_heads_in_group")
             layer["num_key_value_heads"] = heads
-        # MiMo's sliding-window layers take their sizes from the `swa_` fields.
+        # MiMo models configure sliding-window layers with separate fields, such as `swa_head_dim`.
         if (windows := config.get("hybrid_layer_pattern")) and windows[index]:
             layer |= {name[4:]: each for name, each in config.items() if name.startswith("swa_")}
         # Gemma 4's full-attention layers have their own head size.
@@ -252,7 +254,10 @@ def _indexer_bytes(layer: _Config, index: int) -> int:
 
 
 def _state_bytes(layer: _Config, dtype: str) -> int:
-    """Returns the bytes of one recurrent layer's convolution state plus its SSM state."""
+    """Returns the state size in bytes of one recurrent layer, such as a Mamba layer.
+
+    The size includes both the convolution state and the SSM state.
+    """
     number = layer.number
     # KV quantisation does not apply to recurrent states.
     own_bytes = 4 if dtype in ("float32", "float") else 2

@@ -22,22 +22,22 @@ CHAIN_BLOCKS_MAX: Final = 1 << 20
 
 @dataclass(slots=True, eq=False, repr=False)
 class _Run:
-    """Represents an edge of the prefix tree: a sequence of blocks with consecutive ids.
+    """Represents consecutive blocks of a prompt, stored as one edge in the radix tree of prompts.
 
-    `depth` is the position of the edge's first block within a prompt. `parent` is the edge that
-    contains the preceding block.
+    The blocks have the ids `first`, `first + 1` and so on.
     """
 
+    # `parent` is the radix tree edge that holds the preceding block of the prompt.
     parent: _Run | None
+    # `depth` is the position in the prompt at which this range of blocks starts.
     depth: int
-    # `first` is the id of the first block on this edge of the prefix tree.
     first: int
 
 
 class Chain(Sequence[int]):
-    """Represents one prompt's block ids compactly, and compares equal to the tuple of these ids.
+    """Acts like a tuple of one prompt's block ids, but shares memory with other prompts.
 
-    Indexing takes linear time, so convert the chain to a tuple for repeated access.
+    Indexing takes linear time, so convert it to a real tuple for repeated access.
     """
 
     __slots__ = ("_length", "last_run")
@@ -48,8 +48,9 @@ class Chain(Sequence[int]):
         self.last_run, self._length = run, length
 
     def runs(self) -> Iterator[tuple[_Run, int]]:
-        """Walks the prefix tree from the end of this prompt to the root. Yields each edge, and how
-        many of the edge's blocks belong to the prompt.
+        """Yields the prompt's ranges of consecutive block ids, from last to first.
+
+        A prompt may use only the start of a range, so each item is (range, number of blocks used).
         """
         run, end = self.last_run, self._length
         while run is not None:
@@ -92,33 +93,34 @@ def count_distinct(chains: Sequence[Iterable[int]]) -> int:
         for run, count in chain.runs():
             before = used.get(run, 0)
             used[run] = max(before, count)
-            # An earlier prompt has already counted the rest of this prefix, so stop here.
+            # An earlier prompt shares this prefix, so the preceding blocks are already counted.
             if before:
                 break
     return sum(used.values())
 
 
 class Chains:
-    """Renumbers a trace's blocks from 0 in order of first use, so that the ids do not depend on the
-    file format.
+    """Gives a trace's blocks the ids 0, 1, 2 and so on, in order of first use.
+
+    Each file format numbers blocks in its own way. Renumbering makes all formats look alike.
     """
 
     def __init__(self, name: str, block_tokens: int) -> None:
         self._name, self._block_tokens = name, block_tokens
         self._num_blocks = 0
-        # `_forks` finds a prefix tree edge by its parent block and its first id in the trace file.
+        # `_forks` is the radix tree of prompts. A key is (parent block, child's id in the file).
         self._forks: dict[tuple[int, int], tuple[_Run, bytes]] = {}
-        # Each chat session maps to (id of its first block, blocks so far, tokens so far).
+        # `_sessions` holds each chat's history: (first block id, full blocks, token count).
         self._sessions: dict[str | None, tuple[Sequence[int], Chain, int]] = {}
 
     def next(self, turn: Turn) -> tuple[int, Chain]:
-        """Returns the length and block ids of a turn's full prompt, including session history.
+        """Returns the token count and block ids of a request's prompt, including its chat history.
 
-        REQUIRES: Turns are passed in the order of their arrival.
+        REQUIRES: Requests are passed in the order of their arrival.
         """
         first_id, chain, tokens = self._sessions.get(turn.session, ((), Chain(None, 0), 0))
         ids = turn.ids or ()
-        # Append the row to the chat history, unless the row already starts with that history.
+        # If a row starts with the chat's first block, it already includes the chat history.
         if turn.adds and tokens and not (ids and ids[:1] == first_id):
             tokens += turn.input_length
         else:
@@ -137,10 +139,10 @@ class Chains:
         return tokens, chain
 
     def _follow(self, parent: int, ids: npt.NDArray[np.int64]) -> Chain:
-        """Inserts a prompt into the prefix tree, and returns its renumbered block ids.
+        """Inserts a prompt into the radix tree. Takes the file's block ids, and returns new ids.
 
-        `ids` are the block ids from the trace file. `parent` is a negative number that selects the
-        tree's root. Prompts under different roots never share blocks.
+        Prompts that must not share blocks, for example with different cache salts, use separate
+        trees. `parent` is the id of the tree's root, which is negative.
         """
         run, depth, packed, width = None, 0, ids.tobytes(), ids.itemsize
         while depth < len(ids):

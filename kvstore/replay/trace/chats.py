@@ -22,7 +22,7 @@ _DROPPED_HEADER: Final = "x-anthropic-billing-header"
 
 
 class Message(NamedTuple):
-    """Holds one chat message, whose parts are strings or other JSON values."""
+    """Holds one chat message. `parts` is its content, such as text, images and tool calls."""
 
     role: str
     parts: list[Any]
@@ -68,9 +68,10 @@ def _parts(content: Any, role: str) -> list[Any]:
 
 
 def _rendered(part: Any) -> Any:
-    """Returns the content of a message part that a chat template would render.
+    """Reduces one item of a chat message's content to what the model would see.
 
-    `cache_control` is dropped, because it is not part of the prompt and changes on every chat turn.
+    For example, {"type": "text", "text": "Hi"} becomes "Hi". The `cache_control` field is dropped,
+    because it is not part of the prompt and changes on every chat turn.
     """
     if not isinstance(part, dict):
         return part

@@ -86,7 +86,7 @@ def objects(row: Row, name: str) -> list[Row]:
 
 
 def duration(row: Row, name: str) -> float:
-    """Returns a field as a non-negative number, whose time unit is determined later."""
+    """Returns a time field as a non-negative number, without converting its unit."""
     value = float(row[name]) if lacks_digits(row.get(name)) else _number(row.get(name))
     if not is_number(value) or not 0 <= value < TIME_MAX:
         raise BadRow(f"{name} must be a number >= 0, not {_shown(value)}")

@@ -30,7 +30,7 @@ _ENVELOPES: Final = ("request", "payload", "body", "dialog", "extra_body")
 COLUMNS: Final = (*PROMPT_FIELDS, *_ENVELOPES)
 NO_PROMPT_FIELD: Final = f"{NO_PREFIXES}; a row needs one of {', '.join(PROMPT_FIELDS)}"
 
-# `_TIME_FIELDS` maps each timestamp field to the unit that its name implies, if any.
+# Some field names reveal their time unit, such as `timestamp_ms`. The others map to "".
 _TIME_FIELDS: Final = {
     **{
         f"{name}_{of}": of
@@ -49,7 +49,7 @@ _REQUEST_FIELDS: Final = (
 _ALWAYS_READ: Final = frozenset(
     (*_TIME_FIELDS, "session_id", "delay", "cache_salt", "model", "message_mode", "block_size")
 )
-# If a row has block or token ids, these fields are expected, so they cause no warning.
+# If a row gives block ids or token ids, the reader accepts these fields without a warning.
 _READ_WITH_IDS: Final = _ALWAYS_READ | {*PROMPT_FIELDS, *PREAMBLE, "tokens", "hash_id_scope"}
 _READ_WITH_TEXT: Final = _ALWAYS_READ | {*PREAMBLE, *_REQUEST_FIELDS}
 _READ_OF_AGENTS: Final = ("t", "in", "out", "hash_ids", "requests", "model")
@@ -57,31 +57,32 @@ _READ_OF_AGENTS: Final = ("t", "in", "out", "hash_ids", "requests", "model")
 
 @dataclass(slots=True, kw_only=True)
 class Turn:
-    """Holds one request as read from the file, before the block size and time unit are resolved."""
+    """Holds one raw request from a trace file. Its block size and time unit may be unknown."""
 
     form: str
     line: int = 0
     input_length: int
     output_length: int | None
-    # `ids` has the block ids from the trace file. If it is None, the prompt shares no blocks.
+    # `ids` has the prompt's block ids, or None if the row gives only the prompt's length.
     ids: Sequence[int] | None
     block_tokens: int = 0
-    scope: int = 0  # Two requests can share blocks only if they have the same scope number.
+    # `scope` acts like a cache salt: requests with different values never share blocks.
+    scope: int = 0
     time: float | datetime | EitherDate | None = None
     is_time_assumed: bool = False
     unit: str = ""
-    # `usual_unit` is the trace format's default unit for relative timestamps.
+    # `usual_unit` is the time unit to assume if the file's own unit cannot be detected.
     usual_unit: str = ""
     session: str | None = None
-    delay: float | None = None  # The delay is measured from the session's previous turn.
+    delay: float | None = None  # `delay` is the time since the previous request of the same chat.
     # `adds` is True if the row has only a chat turn's new tokens. None means unknown.
     adds: bool | None = False
 
 
 class Forms:
-    """Converts the rows of one file to requests.
+    """Converts the rows of one trace file to requests.
 
-    Text and token prompts are cut into blocks of `block_tokens`, by default LOG_BLOCK_TOKENS.
+    If a row has text or token ids, this class cuts the prompt into blocks of `block_tokens` tokens.
     """
 
     def __init__(
@@ -93,7 +94,7 @@ class Forms:
         self._first_model: Any = None
         self._rows = 0
         self._scopes: dict[tuple[int, str], int] = {}
-        # Each chat's hash is kept, in order to recognise a later row that continues the chat.
+        # A later row may continue an earlier chat, so keep a hash of every transcript seen so far.
         self._logged_chats: set[int] = set()
         self.unread = Unread()
 
@@ -136,11 +137,11 @@ class Forms:
             self._warn("the rows name several models, but are taken to go to one")
 
     def _agent(self, whole: Row, agent: Row, start_s: float) -> Iterator[Turn]:
-        """Yields the requests of a conversation in kv-cache-tester's format, including subagents.
+        """Yields the requests of one agent and its subagents from a kv-cache-tester trace.
 
-        The format does not say whether a subagent's timestamps are relative to its own launch or to
-        the start of the conversation. This method guesses, assuming that a subagent sends its first
-        request soon after launch.
+        A subagent's clock may start at its own launch, or at the start of the conversation. The
+        file does not say which. This method picks whichever puts the subagent's first request
+        closer to its launch.
         """
         rows = fields.objects(agent, "requests")
         times_s = [fields.duration(row, "t") for row in rows]
@@ -196,14 +197,14 @@ class Forms:
                 yield from self._whole_chat(row, field, messages)
                 return
             prompts = [("chat requests", self._prompt_of(messages))]
-        # A list of strings or of token lists is a batch of prompts.
+        # One row may hold several prompts, such as ["a", "b"] or [[1, 2], [3, 4]].
         elif isinstance(first, list | str) and not fields.is_number(first):
             prompts = [self._prompt(row | {field: each}, field) for each in value]
         else:
             prompts = [self._prompt(row, field)]
         for form, tokens in prompts:
             turn = self._turn(form, len(tokens), self._ids(tokens), _output_length(row))
-            # In these two AIPerf formats, a row has only the new turn, without the chat history.
+            # In AIPerf traces, `text_input` rows and "delta" rows omit the chat history.
             turn.adds = field == "text_input" or row.get("message_mode") == "delta"
             yield self._timed(turn, row)
 
@@ -232,11 +233,10 @@ class Forms:
         return tokens if continues else tokens + self._tokens.opening("assistant")
 
     def _whole_chat(self, row: Row, field: str, messages: list[Message]) -> list[Turn]:
-        """Converts a chat transcript to requests: one for each assistant message, and one more if
-        the chat ends with an unanswered question.
+        """Rebuilds the requests that produced a chat transcript.
 
-        Some logs write the whole chat again after every answer. If a row extends an earlier row,
-        only the new requests are returned.
+        Each answer stands for one request, and so does an unanswered last question. Some logs
+        repeat the whole chat after every answer, so requests from earlier rows are skipped.
         """
         form = "ShareGPT's form" if field == "conversations" else "whole chats"
         size, opening = self._block_tokens, self._tokens.opening("assistant")

@@ -23,10 +23,10 @@ class TraceOptions:
     """Supplies settings that a trace file may lack. Raises InvalidArgument for invalid values."""
 
     block_tokens: int | None = None
-    time_unit: str | None = None  # The unit applies to numeric timestamps and delays.
-    # In a trace without timestamps, this many requests or sessions start per second.
+    time_unit: str | None = None  # `time_unit` is the unit of the file's timestamps and delays.
+    # If the trace has no timestamps, `rate` sets how many requests or chats start per second.
     rate: float | None = None
-    model: ModelFiles | None = None  # This model's tokenizer is used for text prompts.
+    model: ModelFiles | None = None  # `model` supplies the tokenizer for text prompts.
 
     def __post_init__(self) -> None:
         if self.block_tokens is not None and not 1 <= self.block_tokens <= BLOCK_TOKENS_MAX:
@@ -48,7 +48,7 @@ class Trace:
     block_tokens: int
     found: str
     warnings: tuple[str, ...]
-    # `busy_s` is the trace's duration in seconds, excluding long idle periods.
+    # `busy_s` is the trace's duration in seconds, with long idle gaps shortened.
     busy_s: float | None = None
 
 
@@ -59,11 +59,11 @@ def load_trace(
     *,
     compact: bool = False,
 ) -> Trace:
-    """Loads a trace file, and calls the progress callback `advance` PROGRESS_STEPS times.
+    """Loads a trace file in any supported format.
 
-    If `compact` is True, each request's block ids are a compressed `Chain` instead of a tuple, to
-    save memory. Raises InvalidArgument with a message that names the invalid line or the missing
-    command-line flag.
+    `advance` is a progress callback, called once for each percent of the file. `compact` saves
+    memory by storing shared prefixes only once. Raises InvalidArgument if a line is invalid or a
+    required option is missing.
     """
     name, options = os.fspath(path), options or TraceOptions()
     warnings: dict[str, None] = {}
@@ -114,8 +114,8 @@ def _turns(
 def _settle_additions(turns: list[Turn], warn: Callable[[str], None]) -> None:
     """Guesses whether the trace's rows contain whole prompts, or only each chat turn's new tokens.
 
-    Whole prompts from one chat all start with the same block. If most rows of a chat start with
-    different blocks, they are assumed to contain only new tokens.
+    Whole prompts from one chat all start with the same block. If most follow-up turns in the trace
+    start with a new block, the rows are assumed to contain only new tokens.
     """
     undecided = [turn for turn in turns if turn.adds is None and turn.session is not None]
     first_ids = [(turn.session, turn.ids[0]) for turn in undecided if turn.ids]

@@ -42,9 +42,10 @@ class Cell(str):
 def read_rows(
     name: str, columns: Collection[str], advance: Callable[[], None]
 ) -> Iterator[tuple[int, Row]]:
-    """Yields (first line number, row) for each row. A CSV header must name one of `columns`.
+    """Yields (line number, row) for each row of a JSON or CSV file.
 
-    Calls `advance` PROGRESS_STEPS times in total. Raises InvalidArgument for an unreadable file.
+    A CSV file must have at least one of `columns`. The progress callback `advance` is called once
+    for each percent of the file. Raises InvalidArgument for an unreadable file.
     """
     line = steps = 0
     try:
@@ -69,9 +70,10 @@ def read_rows(
 
 
 class _Json:
-    """Parses JSON rows from a sliding window over the file.
+    """Parses JSON rows from a file, keeping only a small window of the text in memory.
 
-    `_at` is the cursor in the window, and `_line` and `_column` are its position in the file.
+    The next character to parse is `_window[_at]`. Error messages use `_line` and `_column` to
+    locate that character in the file.
     """
 
     def __init__(self, text: IO[str], name: str) -> None:

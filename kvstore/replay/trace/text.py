@@ -38,7 +38,7 @@ class Tokens:
         return self._encode(text.encode(errors="replace"))
 
     def of_message(self, role: str, parts: list[Any]) -> list[int]:
-        """Returns the tokens of a chat message, whose parts are strings or other JSON values."""
+        """Returns the tokens of a chat message, including the chat template's special tokens."""
         return self.opening(role) + self.of_text("".join(map(self._part, parts))) + _END
 
     def opening(self, role: str) -> list[int]:

@@ -14,8 +14,9 @@ from kvstore.replay.trace.fields import NUMBER_MAX
 from kvstore.replay.trace.forms import Turn
 
 UNIT_MS: Final = {"s": 1e3, "ms": 1.0, "us": 1e-3, "ns": 1e-6}
-TURN_GAP_S: Final = 60  # This gap is assumed between turns that have no timestamp or delay.
-# Idle gaps are capped at this many seconds when a trace's duration is computed.
+# If a trace gives no timing for a chat's turns, they are assumed to arrive TURN_GAP_S apart.
+TURN_GAP_S: Final = 60
+# A long pause between requests adds only PAUSE_S_MAX seconds to a trace's duration.
 PAUSE_S_MAX: Final = 10
 _YEAR_MS: Final = 365 * 86_400_000
 _UNIX_MS: Final = (1e12, 4e12)  # This range of Unix times covers the years 2001 to 2096.
@@ -78,7 +79,7 @@ def busy_s(times_ms: Iterable[int]) -> float:
 def _settle_dates(name: str, timed: Sequence[Turn]) -> None:
     """Decides whether dates such as 01/02/2026 put the day or the month first.
 
-    Raises InvalidArgument unless exactly one interpretation makes all of the file's dates valid.
+    Raises InvalidArgument if the file's dates fit neither order, or remain ambiguous.
     """
     dated = [(turn, turn.time) for turn in timed if isinstance(turn.time, EitherDate)]
     if not dated:
@@ -96,7 +97,10 @@ def _settle_dates(name: str, timed: Sequence[Turn]) -> None:
 def _scale(
     name: str, timed: Sequence[Turn], given: str | None, warn: Callable[[str], None]
 ) -> tuple[float, str]:
-    """Returns the milliseconds per unit of the file's timestamps, and a description of the unit."""
+    """Detects the unit of the file's timestamps.
+
+    Returns the factor that converts them to milliseconds, and a description such as "times in s".
+    """
     first = timed[0]
     for turn in timed:
         if (type(turn.time), turn.unit) != (type(first.time), first.unit):
@@ -135,7 +139,10 @@ def _scale(
 
 
 def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
-    """Returns an error message with the line number of an implausible timestamp, or else ""."""
+    """Returns an error message if a timestamp looks wrong, or else "".
+
+    Examples are a date written as 202601310800, and a 0 in a file of Unix times.
+    """
     if all(_COMPACT_DATE.fullmatch(f"{number:.0f}") for number in numbers):
         return (
             f"{timed[0].line}: the time looks like a date without separators; "
@@ -145,7 +152,7 @@ def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
         fits = [_UNIX_MS[0] <= number * scale_ms < _UNIX_MS[1] for number in numbers]
         if 2 * sum(fits) < len(fits):
             continue
-        # Treat the values as Unix times only if they span less than a year, as a real trace would.
+        # Real traces last under a year, so timestamps with a wider spread are not Unix times.
         usual = list(compress(numbers, fits))
         if (max(usual) - min(usual)) * scale_ms < _YEAR_MS:
             line = timed[fits.index(False)].line

@@ -25,7 +25,7 @@ _NEUTRAL: Final = re.compile(
     r"(input|prompt|completion|total|cached|tool|system)_(tokens|toks|length|len|types)|totals|"
     r"ttft|tpot|(latency|duration|api_time|think_time)(_m?s)?|tool_use_count"
 )
-# These fields normally hold short metadata, so only a long value causes an "ignored field" warning.
+# These metadata fields are normally safe to ignore, but a long value might be part of the prompt.
 _LABELS: Final = re.compile(
     r"((request|custom|trace|span|user|chat|parent_chat|conversation|agent|tool_call)_)?id|"
     r"user|metadata|method|url|path|endpoint|level|object|(subagent_)?type|turn|source|models"
@@ -43,7 +43,7 @@ def _is_short(value: Any) -> bool:
 
 
 class Unread:
-    """Collects the names of the fields in one file that were ignored but may affect prompts."""
+    """Collects the trace fields that the reader ignored, in order to warn the user about them."""
 
     def __init__(self) -> None:
         self._names: dict[str, None] = {}
@@ -56,7 +56,7 @@ class Unread:
             if _LABELS.fullmatch(name[:100]) and _is_short(nested(value)):
                 continue
             if len(self._names) < _NAMES_MAX and (name, value) != ("tool_choice", "auto"):
-                # An unusual field name is hidden, because it may be text from a prompt.
+                # An unusual field name may be text from a prompt, so the warning does not quote it.
                 is_plain = re.fullmatch(r"[\w.@-]{1,40}", name, re.ASCII)
                 self._names[name if is_plain else "(an unusual name)"] = None
 
