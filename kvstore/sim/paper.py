@@ -98,17 +98,17 @@ This page compares kvstore's simulator with two Mooncake papers: arXiv:2407.0007
 and FAST 2025. The command `kvstore sim paper` generates the page. Nothing was measured on a GPU.
 A cost model (`kvstore/conductor/cost.py`) replaces the papers' machines, which had eight A800 GPUs
 each. TTFT is the time to first token, and TBT is the time between tokens. The charts show the
-papers' values pale or dashed.
+papers' values as pale bars or dashed lines.
 
-Each check has a band of accepted values, and gets one of these verdicts:
+Each result is checked against an accepted range (its *band*), and gets one of these verdicts:
 
-- REPRODUCED: our value is inside a two-sided band, and within {NEAR:.0%} of the paper's.
-- DIRECTION ONLY: our value is inside the band, which supports the paper's claim, but the band is
-  one-sided or the error exceeds {NEAR:.0%}.
-- FAILED: our value is outside the accepted band.
-- not scored: the paper's value was used to tune the experiment.
+- REPRODUCED: our value is in the accepted range, and within {NEAR:.0%} of the paper's.
+- DIRECTION ONLY: our value is in the accepted range, but confirms only the paper's trend. Either
+  the two values differ by over {NEAR:.0%}, or the range is open-ended, such as "at least 1".
+- FAILED: our value is outside the accepted range.
+- not scored: we tuned the experiment to the paper's value, so a match proves nothing.
 
-The last column of each table says how our setup differs from the papers':
+The "rests on" column says how our setup differs from the papers':
 
 """
 
