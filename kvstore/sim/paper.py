@@ -34,7 +34,9 @@ def number_text(value: float) -> str:
 
 
 def row_of(outcome: Outcome) -> tuple[str, ...]:
-    """Returns a check's table row: name, paper's value, ours, error, band, verdict and caveats."""
+    """Returns a table row that compares one simulated value with the Mooncake paper's. The columns
+    are name, paper's value, our value, relative error, accepted range, verdict and caveats.
+    """
     check = outcome.check
     ours = number_text(outcome.ours)
     if outcome.spread:
@@ -59,7 +61,9 @@ def section(experiment: Experiment, outcomes: Sequence[Outcome], pictures: Seque
 
 
 def draw(plot: Plot, figures: Figures) -> str:
-    """Returns an SVG chart with simulated values in full colour, and the paper's pale or dashed."""
+    """Returns an SVG chart. Simulated values are drawn in full colour, and the Mooncake paper's
+    values are pale or dashed.
+    """
     ours = [[figures.get(name, math.nan) for name in each.ours] for each in plot.series]
     values = [v for each in (*ours, *(s.paper for s in plot.series)) for v in each if v == v]
     top = max(values) * 1.05 or 1.0
@@ -94,23 +98,23 @@ This page compares kvstore's simulator with two Mooncake papers: arXiv:2407.0007
 and FAST 2025. The command `kvstore sim paper` generates the page. Nothing was measured on a GPU.
 A cost model (`kvstore/conductor/cost.py`) replaces the papers' machines, which had eight A800 GPUs
 each. TTFT is the time to first token, and TBT is the time between tokens. The charts show the
-papers' values pale or dashed.
+papers' values as pale bars or dashed lines.
 
-Each check has a band of accepted values, and gets one of these verdicts:
+Each result is checked against an accepted range (its *band*), and gets one of these verdicts:
 
-- REPRODUCED: our value is inside a two-sided band, and within {NEAR:.0%} of the paper's.
-- DIRECTION ONLY: our value is inside the band, which supports the paper's claim, but the band is
-  one-sided or the error exceeds {NEAR:.0%}.
-- FAILED: our value is outside the accepted band.
-- not scored: the paper's value was used to tune the experiment.
+- REPRODUCED: our value is in the accepted range, and within {NEAR:.0%} of the paper's.
+- DIRECTION ONLY: our value is in the accepted range, but confirms only the paper's trend. Either
+  the two values differ by over {NEAR:.0%}, or the range is open-ended, such as "at least 1".
+- FAILED: our value is outside the accepted range.
+- not scored: we tuned the experiment to the paper's value, so a match proves nothing.
 
-The last column of each table says how our setup differs from the papers':
+The "rests on" column says how our setup differs from the papers':
 
 """
 
 
 def caveats(outcomes: Iterable[Outcome]) -> list[str]:
-    """Returns one line of explanation for each caveat that applies to the outcomes."""
+    """Returns one line for each way in which these simulations differ from the papers' setup."""
     named = {name for outcome in outcomes for name in outcome.rests_on}
     return [f"{name}: {words}" for name, words in CAVEATS.items() if name in named]
 
