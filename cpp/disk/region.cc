@@ -111,7 +111,7 @@ RegionTable DiskRegion::table(bool with_parts) const {
   table.generation = written_generation;
   for (uint32_t position = 0; position < places.size(); ++position) {
     const DiskPlace& place = places[position];
-    if (place.live() && place.fate != DiskPlace::Fate::kLeaving && is_written(place))
+    if (place.live() && !loses(place) && is_written(place))
       table.lines.push_back({position, place.offset, record(place, with_parts)});
   }
   return table;

@@ -286,6 +286,12 @@ void Regions::written(const Writing& writing) {
   common_->want_work();
   if (writing.error != 0) {
     region.state = State::kLost;
+    if (region.packed_for != 0) {
+      // This write was moving old blocks, which are now lost. Delete them from the journal too.
+      // Otherwise a restart could restore a block that the user has removed in the meantime.
+      note_absence(writing.region);
+      region.forgotten_by = going_;
+    }
     leaving_.push_front(writing.region);
     set_room(writing.region, writing.started_bytes);
     return turn_off("a write failed", writing.error);

@@ -6,6 +6,7 @@
 #include <atomic>
 #include <cerrno>
 #include <filesystem>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <random>
@@ -43,6 +44,8 @@ struct DiskFaults {
   std::atomic<bool> writes_fail{false};
   std::atomic<bool> reads_fail{false};
   std::atomic<bool> hangs{false};  // While this is set, requests queue up in `waiting`.
+  // `on_request` sees each request first, with `mutex` held. Set it before the disk opens.
+  std::function<void(const DiskRequest&)> on_request;
   std::mutex mutex;
   std::vector<DiskRequest> waiting;  // `mutex` guards this queue.
 };
@@ -55,6 +58,10 @@ class FaultyQueue final : public DiskQueue {
   void start(std::vector<DiskRequest> requests) override {
     std::vector<DiskRequest> passed;
     for (DiskRequest& request : requests) {
+      if (faults_->on_request) {
+        const std::lock_guard lock(faults_->mutex);
+        faults_->on_request(request);
+      }
       if (faults_->hangs) {
         const std::lock_guard lock(faults_->mutex);
         faults_->waiting.push_back(std::move(request));

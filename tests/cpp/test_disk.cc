@@ -394,20 +394,22 @@ TEST_CASE("a slot stays out of use until the disk has answered a read into it") 
   }
 }
 
+// Applies the disk's pending journal changes to `table`, as the journal's thread would.
+void keep_journal(Disks& ssd, JournalTable& table) {
+  Regions::JournalBatch batch = ssd.disk(0).next_batch(0);
+  for (JournalChange& change : batch.changes) {
+    if (change.value) {
+      table[change.key] = *change.value;
+    } else {
+      std::erase_if(table, [&](const auto& line) { return line.first.starts_with(change.key); });
+    }
+  }
+  if (batch.number > 0) ssd.disk(0).journaled(batch.number);
+}
+
 TEST_CASE("a journal brings back what was there, and not what went") {
   const DiskFolder folder;
   std::map<std::string, std::string> table;
-  const auto keep_journal = [&](Disks& ssd) {
-    Regions::JournalBatch news = ssd.disk(0).next_batch(0);
-    for (JournalChange& change : news.changes) {
-      if (change.value) {
-        table[change.key] = *change.value;
-      } else {
-        std::erase_if(table, [&](const auto& line) { return line.first.starts_with(change.key); });
-      }
-    }
-    if (news.number > 0) ssd.disk(0).journaled(news.number);
-  };
   {
     Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
     Disks& ssd = *tiers.node->ssd();
@@ -415,7 +417,7 @@ TEST_CASE("a journal brings back what was there, and not what went") {
     std::thread journal;
     std::atomic<bool> over{false};
     journal = std::thread([&] {
-      while (!over) keep_journal(ssd);
+      while (!over) keep_journal(ssd, table);
     });
     for (uint32_t number = 0; number < 200; ++number) REQUIRE(tiers.put(number) == Status::kOk);
     CHECK(tiers.store->apply(KeyOperation::kRemove, keys_of(0, 10)) == 10);
@@ -433,12 +435,51 @@ TEST_CASE("a journal brings back what was there, and not what went") {
     std::thread remover([&] { tiers.store->apply(KeyOperation::kRemove, keys_of(10, 1)); });
     while (tiers.get(10) != Status::kMiss ||
            !tiers.node->ssd()->wait_journaled(monotonic_now() + kMillisecond))
-      keep_journal(*tiers.node->ssd());
+      keep_journal(*tiers.node->ssd(), table);
     remover.join();
   }
   Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
   CHECK(tiers.restore(older) == Disks::Restored::kRefused);
   CHECK(tiers.count(0, 200) == 0);
+}
+
+TEST_CASE("a block that is removed after its compaction has failed stays removed") {
+  constexpr uint32_t kSmall = 240;
+  const DiskFolder folder;
+  JournalTable table;
+  {
+    // Only compaction reads in this test. The disk dies when it writes the region that was read.
+    const auto faults = std::make_shared<DiskFaults>();
+    std::optional<uint64_t> read_at;
+    uint64_t region_bytes = 0;
+    faults->on_request = [&](const DiskRequest& request) {
+      if (!request.write) {
+        read_at = request.offset;
+      } else if (read_at && *read_at - request.offset < region_bytes) {
+        faults->writes_fail = true;
+      }
+    };
+    Tiers tiers(open_disks(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults), true));
+    Disks& ssd = *tiers.node->ssd();
+    region_bytes = ssd.region_bytes();
+    tiers.restore(table);
+    const std::jthread journal([&](const std::stop_token& stop) {
+      while (!stop.stop_requested()) keep_journal(ssd, table);
+    });
+    for (uint32_t number = 0; number < kSmall; ++number) REQUIRE(tiers.put(number) == Status::kOk);
+    tiers.length = 300 << 10;
+    for (uint32_t number = 1000; !faults->writes_fail; ++number) {
+      REQUIRE(number < 2000);
+      for (uint32_t used = 0; used < kSmall; used += 4)
+        tiers.store->apply(KeyOperation::kTouch, keys_of(used, 1));
+      tiers.put(number);
+    }
+    REQUIRE(wait_until([&] { return !ssd.on() && !ssd.disk(0).leaving({}, 0); }));
+    tiers.store->apply(KeyOperation::kRemove, keys_of(0, kSmall));
+  }
+  Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
+  REQUIRE(tiers.restore(table) == Disks::Restored::kKept);
+  CHECK(tiers.count(0, kSmall) == 0);
 }
 
 TEST_CASE("the journal names no region that could not be made durable") {
