@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <cstdint>
+#include <mutex>
 #include <optional>
 
 #include "python/bindings.h"
@@ -156,8 +157,10 @@ class Leases {
     const auto batch = open_batch();
     if (batch->items.empty()) return py::list();
     if (hold_ == nullptr) {
-      const bool view_granted =
-          without_gil_if(store_->should_release_gil(0), [&] { return maker_.make_view(*batch); });
+      const bool view_granted = without_gil_if(store_->should_release_gil(0), [&] {
+        const std::lock_guard lock(view_mutex_);
+        return maker_.make_view(*batch);
+      });
       const std::string transport = store_->transport_name();
       if (!view_granted && (transport == "tcp" || transport == "ucx")) {
         raise_error("ViewsRefused", std::string("there are no views over ") +
@@ -178,9 +181,11 @@ class Leases {
                         " in all; use read(), close other views, or open with a larger "
                         "view_fraction");
       }
-      // Check again that the lease is open, because another thread may have released it meanwhile.
+      // While the GIL was free, another thread may have released the lease or created hold_.
       open_batch();
-      hold_ = std::make_shared<ViewHold>(ViewHold{{call.choice(), &maker_}, batch, store_->pid()});
+      if (hold_ == nullptr)
+        hold_ =
+            std::make_shared<ViewHold>(ViewHold{{call.choice(), &maker_}, batch, store_->pid()});
     }
     py::list blocks;
     for (size_t i = 0; i < batch->items.size(); ++i) {
@@ -247,6 +252,7 @@ class Leases {
   // The statistics count cache hits that later fail to load. awaited_[i] is true if block i was
   // reported as a hit. A failed read clears the flag, so that the block is counted only once.
   std::vector<bool> awaited_;
+  std::mutex view_mutex_;  // view_mutex_ lets one thread at a time call make_view().
   std::shared_ptr<ViewHold> hold_;
   bool released_ = false;
   bool held_ = true;

@@ -450,6 +450,20 @@ def test_a_node_killed_while_a_put_in_parts_is_open(transport: str, tmp_path: Pa
         store.close()
 
 
+def test_views_that_two_threads_open_at_once_both_hold_the_lease(tmp_path):
+    with NodeProcess(tmp_path) as node, connected(node, ANY, transport="shm") as store:
+        assert store.put(["a"], [block(0, MIB)]).ok
+        hit = store.match_prefix(["a"]).__enter__()
+        with ThreadPoolExecutor(2) as pool, node.paused():
+            calls = [pool.submit(hit.views) for _ in range(2)]
+            time.sleep(0.1)
+        arrays = [np.frombuffer(call.result()[0][0], np.uint8) for call in calls]
+        with pytest.raises(BufferError, match="2 views are still used"):
+            hit.close()
+        del arrays, calls
+        until(lambda: store.usage().leases == 0)
+
+
 @pytest.mark.slow
 def test_views_stay_readable_when_their_node_is_killed(tmp_path: Path) -> None:
     with NodeProcess(tmp_path, view_fraction=1) as node:
