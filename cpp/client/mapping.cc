@@ -22,7 +22,8 @@ namespace {
 bool holds(const Descriptor& file, uint64_t bytes) {
   struct stat what;
   if (fstat(file.fd(), &what) != 0 || static_cast<uint64_t>(what.st_size) < bytes) return false;
-  return (fcntl(file.fd(), F_GET_SEALS) & F_SEAL_SHRINK) != 0;
+  const int seals = fcntl(file.fd(), F_GET_SEALS);
+  return seals >= 0 && (seals & F_SEAL_SHRINK) != 0;
 }
 
 // Frees a dead node's shared memory now, instead of when the last client unmaps it. If the node was

@@ -5,6 +5,7 @@ import ctypes
 import fcntl
 import os
 import random
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -134,6 +135,12 @@ def memory(length: int, seals: int = SEALS) -> int:
     return made
 
 
+def plain_file(length):
+    with tempfile.TemporaryFile() as file:
+        file.truncate(length)
+        return os.dup(file.fileno())
+
+
 @contextlib.contextmanager
 def sharing(tmp_path: Path, passed: list[int], **options: Any) -> Iterator[FakeNode]:
     try:
@@ -151,6 +158,7 @@ BAD_MEMORY = {
     "short headers": lambda: [memory(MEMORY_BYTES), memory(HEADER_BYTES - 64)],
     "unsealed": lambda: [memory(MEMORY_BYTES, 0), memory(HEADER_BYTES)],
     "unsealed headers": lambda: [memory(MEMORY_BYTES), memory(HEADER_BYTES, 0)],
+    "a file without seals": lambda: [plain_file(MEMORY_BYTES), memory(HEADER_BYTES)],
     "no files": lambda: [*os.pipe()],
 }
 
