@@ -162,7 +162,10 @@ std::string show(py::handle value) {
 
 void raise_error(const char* class_name, const std::string& message) {
   const py::object type = py::module_::import("kvstore.errors").attr(class_name);
-  PyErr_SetString(type.ptr(), message.c_str());
+  // The message may be invalid UTF-8, for example if it quotes text that was cut mid-character.
+  const auto text = py::reinterpret_steal<py::object>(
+      PyUnicode_DecodeUTF8(message.data(), std::ssize(message), "replace"));
+  if (text) PyErr_SetObject(type.ptr(), text.ptr());
   throw py::error_already_set();
 }
 

@@ -362,7 +362,9 @@ def test_torch_tensors_give_the_key_of_their_integers() -> None:
         make_keys(spec_of(), torch.zeros(16, dtype=torch.bfloat16))
 
 
-@pytest.mark.parametrize("bad", [-1, 2**32, 2**64, -(2**70), *NOT_INTEGERS])
+@pytest.mark.parametrize(
+    "bad", [-1, 2**32, 2**64, -(2**70), pytest.param("é" * 99, id="long text"), *NOT_INTEGERS]
+)
 def test_what_is_no_token_is_refused_with_its_position(bad: Any) -> None:
     with pytest.raises(InvalidArgument, match=r"^token 5 is .*from 0 to 4294967295$"):
         make_keys(spec_of(), [*range(5), bad, *range(20)])
