@@ -83,7 +83,8 @@ Outcome serve_reach(const RequestContext& context, const wire::Reach& message,
     return reply_with(none);
   };
   if (context.reader == nullptr) return answer(without_ucx("it was started without --ucx"));
-  if (const std::string ours = ucx_settings(kUcxMustAgree); message.settings != ours) {
+  if (const std::string ours = ucx_settings(kUcxMustAgree);
+      !same_ucx_settings(message.settings, ours)) {
     return answer(without_ucx("UCX settings must be the same on both sides; the node has \"" +
                               ours + "\", the client \"" + message.settings + "\""));
   }

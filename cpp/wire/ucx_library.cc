@@ -7,6 +7,8 @@
 #include <algorithm>
 #include <array>
 #include <cstdlib>
+#include <iterator>
+#include <set>
 #include <sstream>
 #include <string_view>
 
@@ -154,6 +156,14 @@ std::string ucx_settings(const std::string& ending) {
       settings += (settings.empty() ? "" : " ") + std::string(text);
   }
   return settings;
+}
+
+bool same_ucx_settings(const std::string& one, const std::string& other) {
+  const auto words_of = [](const std::string& text) {
+    std::istringstream words(text);
+    return std::set<std::string>(std::istream_iterator<std::string>(words), {});
+  };
+  return words_of(one) == words_of(other);
 }
 
 }  // namespace kvstore

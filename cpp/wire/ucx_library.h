@@ -153,6 +153,8 @@ std::string lanes_in(const std::string& printed, bool* reading);
 
 // Returns the UCX environment variables whose names end in `ending`, in the form "UCX_TLS=tcp".
 std::string ucx_settings(const std::string& ending = "");
+// Returns whether two results of ucx_settings() list the same settings, in any order.
+bool same_ucx_settings(const std::string& one, const std::string& other);
 // The UCX_*_ERROR_HANDLING environment variables must be the same on the client and the node.
 // Otherwise UCX may abort the process that receives the first message.
 inline constexpr const char* kUcxMustAgree = "_ERROR_HANDLING";

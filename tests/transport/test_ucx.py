@@ -183,6 +183,19 @@ def test_a_client_that_tells_ucx_something_else_is_refused(node: NodeProcess) ->
         assert store.put(names(1), blocks([0], SIZE)).ok
 
 
+def test_the_order_of_ucx_settings_in_the_environment_does_not_matter(tmp_path, monkeypatch):
+    settings = ["UCX_POSIX_ERROR_HANDLING", "UCX_SYSV_ERROR_HANDLING"]
+    for name in settings:
+        monkeypatch.setenv(name, "n")
+    with NodeProcess(tmp_path) as node:
+        environment = dict(reversed(same_package().items()))
+        command = [sys.executable, "-c", READER, node.address, "1", "1"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as reader:
+            connects = b"it reads\n" in reader.stdout
+            reader.kill()
+    assert connects
+
+
 @pytest.mark.slow
 def test_a_client_that_dies_while_it_reads_takes_nobody_with_it(node: NodeProcess) -> None:
     with connected(node) as store:
