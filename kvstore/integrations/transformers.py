@@ -306,10 +306,13 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
         raise InvalidArgument(
             "the cache cannot detect when PEFT adapters are switched; call merge_and_unload() first"
         )
-    defaults = arguments.get("generation_config") or model.generation_config
 
     def setting(name: str) -> Any:
-        return arguments[name] if name in arguments else getattr(defaults, name, None)
+        if name in arguments:
+            return arguments[name]
+        value = getattr(arguments.get("generation_config"), name, None)
+        # As in `generate`, an unset field falls back to the model's own generation_config.
+        return getattr(model.generation_config, name, None) if value is None else value
 
     refused = [name for name in _ONE_SEQUENCE if (setting(name) or 1) > 1]
     refused += [name for name in _OWN_CACHE if setting(name) not in (None, False, "hybrid")]
@@ -317,7 +320,7 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
     refused += ["is_causal"] if arguments.get("is_causal") is False or not _is_causal(model) else []
     # Block keys cover only token ids, so padding, custom positions and images are refused.
     refused += [name for name, value in arguments.items() if not _is_plain_text(name, value)]
-    if arguments.get("attention_mask") is None and _looks_padded(input_ids, model, setting):
+    if arguments.get("attention_mask") is None and _looks_padded(input_ids, setting):
         raise InvalidArgument(
             "the prompt contains the pad token, which generate would mask; remove the padding, or "
             "pass the tokenizer's attention_mask"
@@ -345,14 +348,11 @@ def _is_plain_text(name: str, value: Any) -> bool:
     return not isinstance(value, list | tuple) or all(_is_plain_text("", each) for each in value)
 
 
-def _looks_padded(input_ids: Any, model: Any, setting: Callable[[str], Any]) -> bool:
+def _looks_padded(input_ids: Any, setting: Callable[[str], Any]) -> bool:
     """Returns whether the prompt contains a pad token that `generate` would mask by default."""
 
     def tokens(name: str) -> set[int]:
         value = setting(name)
-        # As in `generate`, an unset field falls back to the model's own generation_config.
-        if value is None:
-            value = getattr(model.generation_config, name, None)
         return set() if value is None else set(torch.as_tensor(value).flatten().tolist())
 
     return not (tokens("pad_token_id") - tokens("eos_token_id")).isdisjoint(input_ids[0].tolist())

@@ -9,7 +9,12 @@ from contextlib import contextmanager
 from unittest import mock
 
 import torch
-from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
+from transformers import (
+    AutoConfig,
+    AutoModelForCausalLM,
+    AutoModelForImageTextToText,
+    GenerationConfig,
+)
 from vllm_models import COMMON, CONFIGS
 
 import kvstore
@@ -189,6 +194,11 @@ def what_keys_do_not_cover_is_refused():
         }.items():
             with refused(f"cannot follow {name}"):
                 cache.generate(ids, **{name: value})
+        with (
+            refused("follow num_beams"),
+            mock.patch.object(model.generation_config, "num_beams", 2),
+        ):
+            cache.generate(ids, generation_config=GenerationConfig(max_new_tokens=1))
         with refused("contains the pad token"):
             cache.generate(ids, pad_token_id=int(ids[0, 0]))
         with refused("pass bytes"):
