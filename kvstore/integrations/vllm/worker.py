@@ -302,8 +302,6 @@ class Worker:
         if self._cache is None:
             return
         drained = self._cache.drain()
-        if not (drained.loaded or drained.saved):  # Most decode steps have no finished transfers.
-            return
         self._loaded |= {str(name) for name in drained.loaded}
         self._failed_loads |= {str(name) for name in drained.failed_loads}
         self._fail(drained.failed_pages)
