@@ -461,7 +461,7 @@ def test_views_that_two_threads_open_at_once_both_hold_the_lease(tmp_path):
         with pytest.raises(BufferError, match="2 views are still used"):
             hit.close()
         del arrays, calls
-        until(lambda: store.usage().leases == 0)
+        until(lambda: store.usage().leased_blocks == 0)
 
 
 @pytest.mark.slow
