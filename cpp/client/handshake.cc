@@ -34,7 +34,7 @@ Handshake Handshaker::open(const Previous& previous, const Deadline& wait, Failu
     const uint64_t turn = masters ? master_turn_.load() : path_turn_;
     Handshake opened = open_at(all[turn % all.size()], previous, share, failure);
     if (opened.control != nullptr) {
-      // Start the next handshake at the top of the address list, where working addresses are put.
+      // Working addresses come first in the list, so the next handshake should start there.
       if (opened.control->welcome().paths.size() > 1) path_turn_ = 0;
       return opened;
     }
@@ -80,9 +80,8 @@ Handshake Handshaker::open_at(const Address& address, const Previous& previous,
   return {};
 }
 
-// Tries to switch to the node's unix socket, which shared memory requires. If that fails, the
-// session normally stays on TCP. Returns false if the caller should retry the handshake instead,
-// for example after a timeout on a socket that has worked before.
+// Tries to switch from TCP to the node's unix socket, which is needed for shared memory. Returns
+// false if the caller should retry the handshake.
 bool Handshaker::move_to_unix_socket(Handshake* opened, const Previous& previous,
                                      const Deadline& wait, Failure* failure) const {
   Address near;
@@ -92,6 +91,7 @@ bool Handshaker::move_to_unix_socket(Handshake* opened, const Previous& previous
   wanted.only_epoch = opened->control->welcome().epoch;
   auto local = open_control(wanted, wait, failure);
   if (local == nullptr) {
+    // The session stays on TCP, unless the failure looks temporary.
     opened->reason = "cannot reach the node's unix socket, " + failure->text();
     const bool slow = failure->io == Io::kTimedOut && (ever_shared_ || !options_.wait);
     return !slow && !(failure->is_refusal(wire::Why::kTooMany) && ever_shared_);

@@ -1,5 +1,5 @@
-// Handshaker opens a session's control connection. It fails over between masters or a node's
-// addresses, and chooses the transport for blocks: shared memory, UCX or TCP.
+// Handshaker opens a session's control connection. If one address fails, it tries the next. It also
+// chooses the transport for blocks: shared memory, UCX or TCP.
 // Threads: only one open() may run at a time; the other methods are thread-safe.
 #pragma once
 

@@ -47,8 +47,8 @@ class Health {
              : failure.io == Io::kTimedOut ? Cause::kNoAnswer
                                            : Cause::kLost;
     error_ = failure.text();
-    // A refused or lost connection shows that the server is down rather than slow. on_answer()
-    // clears the earlier timeout, so that state() returns kDown.
+    // A refused or lost connection means that the server is down, not slow. Forget any earlier
+    // timeout.
     if (failure.io != Io::kTimedOut) on_answer();
   }
   // Records a timeout. Returns false if the server was already marked as unresponsive.

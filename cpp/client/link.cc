@@ -187,8 +187,8 @@ bool Link::stalled() {
   if (now - looked_at_ < kIoSlice / 2) return false;
   looked_at_ = now;
   const Delivery delivery = delivery_of(socket_.fd());
-  // A ping tells the node which replies have arrived, so that it can release their resources. Leave
-  // out the latest reply if it has a payload, which may still be in transit.
+  // A ping acknowledges replies, which lets the node free their resources. The latest reply's
+  // payload may still be arriving, so acknowledge that reply only if it has no payload.
   if (delivery.drained && may_ping_ && delivery.quiet >= kIoSlice / 2)
     ping(header_.payload_bytes > 0 ? heard_ - 1 : heard_);
   // Add 10 ms, because the kernel measures the idle time in ticks of up to that length.

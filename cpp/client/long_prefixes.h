@@ -57,17 +57,16 @@ class LongPrefixes {
 
   explicit LongPrefixes(Map& map) : map_(map) {}
 
-  // A put appends blocks to a prefix, and this method marks that prefix as recently used. It does
-  // nothing and returns nullopt if the prefix is short, or a server is older than wire version 4.
+  // Marks the put's prefix as recently used. Returns nullopt instead if the prefix is short, or if
+  // any server is older than wire version 4.
   std::optional<LongPrefix> touch_long(const PutRequest& request, const CallLimits& limits);
-  // Extends a prefix with blocks that are already stored. Their node marks them as used, and caches
-  // their keys for later puts. Returns which of the blocks the node really holds.
+  // Extends a prefix with blocks that should already be on the node `member`, and marks them as
+  // used. Returns which of them the node really holds.
   std::vector<bool> add(LongPrefix& prefix, const MemberPtr& member, KeySpan keys, size_t depth,
                         const CallLimits& limits);
   void keep(LongPrefix prefix, const PutRequest& request);
 
-  // Marks a prefix as recently used after a put, by sending all its keys to their nodes. Skips the
-  // node at address `except`, where the put itself has already marked the prefix.
+  // Marks a prefix as recently used, by sending each key to its node. The node `except` is skipped.
   void touch_whole(KeySpan prefix, const std::string& except, const CallLimits& limits);
 
  private:
@@ -84,8 +83,8 @@ class LongPrefixes {
     return {0, std::move(keys), {depths.begin(), depths.end()}};
   }
 
-  // Some of the prefix's blocks could not be reached, so look up their locations again soon.
-  // Without a delay, every put would repeat the lookup for as long as a node is down.
+  // Makes the prefix's cached locations expire soon. If they expired at once, one dead node would
+  // force a new lookup on every put.
   static void doubt(LongPrefix& prefix) {
     prefix.expires = std::min(prefix.expires, monotonic_now() + timing.cluster.location_ttl);
   }
@@ -100,13 +99,12 @@ class LongPrefixes {
 
   Map& map_;
   std::mutex mutex_;
-  // These maps remember which nodes hold each prefix. Using two maps lets keep() drop the older
-  // entries all at once. The key is the prefix's chain_id(), and mutex_ guards both maps.
+  // These maps record which nodes hold each prefix. They are keyed by chain_id() and guarded by
+  // mutex_.
   std::unordered_map<uint64_t, LongPrefix> prefixes_, older_prefixes_;
 };
 
-// Gives a request the same short timeout as a prefix match, so that one slow node cannot make the
-// whole put time out.
+// Shortens the deadline of a request, so that one slow node cannot make the whole put time out.
 template <class Map>
 CallLimits LongPrefixes<Map>::brief(const CallLimits& limits) const {
   CallLimits own = limits.for_chunk();

@@ -1,9 +1,11 @@
 // MappedPool maps a node's pool into this process. All sessions with that node share it, so page
 // tables are filled and memory is page-locked only once.
 //
-// Threads: any thread may use it.
-// Ownership: it owns the mappings, which forked children do not inherit. Releasing page-locked
-// memory can take minutes, so a background thread does that, and the process waits for it at exit.
+// Releasing page-locked memory can take minutes, so it is done in the background. At exit, the
+// process waits for this work to finish.
+//
+// Threads: any.
+// Ownership: a MappedPool owns its mappings. A forked child does not inherit them.
 #pragma once
 
 #include <atomic>
@@ -24,8 +26,8 @@ void* map_shared(const Descriptor& file, uint64_t bytes, int access);
 void unmap_in_steps(void* mapped, uint64_t bytes);
 
 struct MappedPool {
-  // Returns this process's mapping of the pool, or null with errno set. A restarted node gets a new
-  // mapping, because the restart may have freed memory that was page-locked for the GPU.
+  // Returns this process's mapping of the pool, or null with errno set. Restarting a node can free
+  // pages that were locked for the GPU, so each restart gets a new mapping.
   static std::shared_ptr<MappedPool> of(const Descriptor& data, const Descriptor& headers,
                                         uint64_t bytes);
   MappedPool(const Descriptor& data, uint64_t pool_bytes);

@@ -108,8 +108,8 @@ bool Mapping::populate(uint64_t backed, const std::function<bool()>& interrupted
     // MADV_POPULATE_READ also makes these pages writable, at a quarter of the cost of
     // MADV_POPULATE_WRITE. Errors are ignored, since missing pages fault in on first use.
     madvise(memory() + done, step, MADV_POPULATE_READ);
-    // If the node has just died, pre-faulting may have reallocated pages that were already freed.
-    // Free them again.
+    // When a node dies, its pages are freed. The madvise() above may have allocated some of them
+    // again, so free those.
     if (pages_unneeded()) free_pages(memory() + done, step);
     if (populated.compare_exchange_strong(done, done + step)) done += step;
   }

@@ -4,8 +4,8 @@
 // of the read-write mapping starts with the first copy or GPU use. A client that only does lookups
 // therefore pays for no page tables.
 //
-// When a node dies, its clients normally free its memory at once. They keep the memory if the node
-// had marked it as needed, for example for a zero-copy reader (see SegmentTail).
+// When a node dies, its clients free its memory at once, unless the memory is still needed. For
+// example, a zero-copy read may be in progress (see SegmentTail).
 //
 // Threads: all methods are thread-safe.
 // Ownership: a Mapping maps the slot headers itself, but shares its MappedPool with other sessions.
@@ -37,8 +37,7 @@ class Mapping {
   uint8_t* memory() const { return pool_->memory; }
   // Returns the read-only mapping. Writing to it crashes the process.
   uint8_t* for_views() const { return pool_->for_views; }
-  // Records that the client copies blocks, which makes the pool worth pre-faulting. Returns true on
-  // the first call.
+  // Marks the pool as in use, which enables pre-faulting. Returns true on the first call.
   bool begin_use() { return !used_.load() && !used_.exchange(true); }
   bool node_ended() const { return watch_ != nullptr && watch_->owner_ended(); }
   uint64_t bytes() const { return pool_->bytes; }

@@ -15,8 +15,8 @@ constexpr unsigned kRestDoublings = 5;
 constexpr uint64_t kMeasuredBytesMin = 128 << 10;
 // A network path of unknown speed is first given this many bytes, to measure it.
 constexpr double kTrialBytes = 512 << 10;
-// Near the end of a transfer, a worker takes only half of its remaining bytes at a time. A
-// remainder of this size or less is too small to halve.
+// Slices get smaller towards the end of a transfer. Once a worker has only this many bytes left, it
+// may take them all in one slice.
 constexpr double kLastSliceBytes = 1 << 20;
 // Each slice of a transfer is sized to take at most this long, so that little data is held up if a
 // network path slows down.
@@ -135,8 +135,8 @@ void NetworkPaths::aim(size_t path, Link::DialOptions* wanted) const {
   wanted->via = paths_[path].via;
 }
 
-// When a network path fails, the client tells the node which of its addresses was affected. A
-// backup path names no address, so that its failures are not blamed on one that works.
+// The client uses this number to tell the node which address has failed. A backup path can fail
+// even though its address works, so it has no number.
 uint8_t NetworkPaths::number(size_t path) const {
   const std::lock_guard lock(mutex_);
   return paths_[path].is_spare ? wire::kNoPath : paths_[path].number;
@@ -187,8 +187,8 @@ double NetworkPaths::fresh_rate(const NetworkPath& path, Flow flow) {
   return fresh ? path.rate[index_of(flow)] : 0;
 }
 
-// Returns the `wanted` network path if it is up. Otherwise the client keeps to its usual path, and
-// switches only to one that is more than twice as fast.
+// Returns the `wanted` network path if it is up. Otherwise returns the client's usual path, unless
+// another is more than twice as fast.
 size_t NetworkPaths::pick(std::optional<size_t> wanted) const {
   const std::lock_guard lock(mutex_);
   if (wanted && *wanted < paths_.size() && paths_[*wanted].up) return *wanted;
@@ -318,8 +318,8 @@ void NetworkPaths::works(size_t path, const std::string& nic) {
   NetworkPath& one = paths_[path];
   one.is_unchecked = false;
   if (one.up) return;
-  // When all TCP paths fail, one backup path stays marked as up even if it is broken. Now that
-  // there is an alternative, test the backups again.
+  // A broken backup path may have been kept in use as a last resort. Now that another path works,
+  // test the backups again.
   for (NetworkPath& other : paths_) other.is_unchecked |= other.is_spare && other.up;
   one.up = true;
   one.proven = true;

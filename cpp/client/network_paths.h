@@ -7,9 +7,9 @@
 //   2. If it stalls, it goes down for a backoff period.
 //   3. Another successful probe brings it up again.
 //
-// Calls use the working network paths whose NICs are nearest to the GPU or CPU. Backup ("spare")
-// paths are used only while all the others are down. For example, TCP falls back to letting the
-// kernel choose the NIC.
+// The client prefers the network paths whose NICs are nearest to its GPU or CPU. It uses backup
+// ("spare") paths only while all the others are down. A typical backup is a TCP path whose NIC is
+// chosen by the kernel.
 //
 // Threads: all methods but choose_again() are thread-safe. The mutex is last in the lock order.
 #pragma once
@@ -37,14 +37,13 @@ class NetworkPaths {
   size_t size() const;                     // Paths are never removed, so their indices stay valid.
   size_t first() const { return first_; }  // Returns the path that the handshake used.
   void aim(size_t path, Link::DialOptions* wanted) const;
-  // Returns which of the node's addresses this network path leads to, as an index, or kNoPath.
+  // Returns the index of this path's destination in the node's address list, or kNoPath.
   uint8_t number(size_t path) const;
   // Periodically reassigns the local NICs to the node's addresses, so that a NIC that has recovered
   // is used again.
   // REQUIRES: only one thread calls this method at a time.
   void choose_again();
-  // Lists the local NICs that carry the traffic to several of the node's addresses. The caller puts
-  // the list in a warning.
+  // Lists each local NIC that is paired with more than one address. The list is used in a warning.
   std::string shared_nics() const;
   void set_gpu(std::string gpu);
 
@@ -64,8 +63,8 @@ class NetworkPaths {
 
   // ---- recording transfers and failures
   void moved(size_t path, Flow flow, uint64_t bytes, Nanos took);
-  // Marks a network path as down. Returns false if it stays in use because TCP has nothing else to
-  // fall back on. With `permanent`, the delay between retries can grow to minutes.
+  // Marks a network path as down and returns true. The last-resort TCP path stays up, and the
+  // result is then false. If `permanent` is set, the retry delay can grow to minutes.
   bool fail(size_t path, const std::string& why, bool permanent = false);
   void works(size_t path, const std::string& nic);
   void rename(size_t path, std::string name);
@@ -99,8 +98,8 @@ class NetworkPaths {
     std::array<uint64_t, 2> bytes{};
     std::array<double, 2> rate{};
     std::array<Nanos, 2> measured_at{};
-    // `ahead` is how many more bytes this network path was given than the least loaded one. For
-    // load balancing, bytes on a slow path count more: double at half the speed, for example.
+    // `ahead` is this path's load minus the lowest load of any path. Load is measured in bytes, and
+    // a byte counts double on a path that is half as fast.
     std::array<double, 2> ahead{};
   };
   // REQUIRES (all methods below): mutex_ is held.

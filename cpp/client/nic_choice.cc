@@ -68,8 +68,8 @@ std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Hom
       left.push_back(std::move(one));
     }
   }
-  // Prefer the least used NIC, to spread the traffic. On a tie, prefer a NIC that the user listed,
-  // and then the kernel's choice. That choice counts less if it is the same for several addresses.
+  // Prefer the least used NIC, to spread the traffic. On a tie, prefer a NIC that the user listed.
+  // Next, prefer a NIC that the kernel would choose for this address only.
   const auto rank = [&](const Pairing& one) {
     const auto& [address, via, nic, is_usual] = one.choice;
     return std::tuple(num_chosen[nic], !home.chooses(nic), !(is_usual && num_usual[nic] == 1),

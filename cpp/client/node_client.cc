@@ -43,7 +43,7 @@ DataPath::DataPath(NodeClient& client) : client_(client), session_(client.sessio
 void NodeClient::end() {
   if (ended_.exchange(true)) return;
   session_->leave(views_.load() > 0);
-  // Open zero-copy views still need the session. In that case, releasing the last view ends it.
+  // If zero-copy views are still open, the session ends later, when the last one is released.
   if (views_.load() == 0) session_->end();
 }
 
@@ -94,8 +94,8 @@ Deadline NodeClient::reply_wait(const CallLimits& limits) const {
   return {session_->default_wait().deadline, limits.cancelled};
 }
 
-// Chooses between shared memory and the network for these blocks. TCP cannot access GPU memory. A
-// GPU transfer therefore stays on shared memory, even if the session has just switched to TCP.
+// The session can switch from shared memory to TCP during a call. TCP cannot access GPU memory, so
+// GPU transfers ignore that switch.
 DataPath& NodeClient::path_for(const Memories& blocks) const {
   const bool direct = gpu_of(blocks) != nullptr && session_->options().path != PathKind::kUcx;
   return direct ? *shm_path_ : path();
@@ -179,8 +179,8 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   PutOutcome outcome = put_inline(request, blocks, limits);
   const auto left = std::ranges::find(outcome.statuses, Status::kOutOfSpace);
   if (left == outcome.statuses.end() || !limits.waits) return outcome;
-  // Some blocks did not fit, and the caller is willing to wait for space. The node never waits on a
-  // Put message, so retry those blocks with separate reserve, write and commit requests.
+  // Some blocks did not fit, and the caller wants to wait for space. A single-message put cannot
+  // wait, so retry those blocks with separate reserve, write and commit requests.
   const auto first = static_cast<size_t>(left - outcome.statuses.begin());
   PutRequest again = slice(request, first, blocks.size());
   // `after` identifies the prefix that the put appends to. The blocks just stored have extended
@@ -258,8 +258,7 @@ std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
   if (exchange.ok()) exchange.call(message, &granted, false);
   const Io io = exchange.finish();
   if (take_granted(*grants, io, std::move(granted)) && !request.is_confirmed()) {
-    // The caller has cancelled the put. Free the reserved slots now, since its next put may need
-    // them.
+    // The caller has cancelled the put. Free the slots now, so that the next put can use them.
     commit_by(limits, *grants, 0, Status::kCancelled);
     std::ranges::fill(grants->statuses, Status::kCancelled);
   }
@@ -415,8 +414,8 @@ std::vector<bool> NodeClient::exists(std::span<const BlockKey> keys) {
   return {held.begin(), held.end()};
 }
 
-// Works like exists(), but also refreshes the namespace version, which changes with every clear().
-// The reply to Exists lacks that version, so the client also sends a Match request without keys.
+// Works like exists(), but also fetches the namespace's current version by sending an empty Match
+// request.
 std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
   wire::Held held;
   wire::Matched matched;
@@ -628,8 +627,6 @@ size_t NodeClient::pin_for(KeySpan keys, PinLimit limit) {
   return count;
 }
 
-// Nodes older than wire version 5 report how many keys they pinned, but not which. If such a node
-// pins only 3 of 8 keys, for example, the client calls exists() to find those 3.
 SessionPins::Pinned NodeClient::pin(KeySpan keys, size_t* count, PinLimit limit) {
   if (limit.ttl > 0 && session_->wire_version() < 5) {
     throw std::system_error(
@@ -646,6 +643,7 @@ SessionPins::Pinned NodeClient::pin(KeySpan keys, size_t* count, PinLimit limit)
   } else if (applied.count == 0 || applied.count == keys.size()) {
     pinned.done.assign(keys.size(), applied.count > 0);
   } else {
+    // Nodes older than wire version 5 do not say which keys they pinned, so ask which keys exist.
     pinned.done = exists(keys);
   }
   return pinned;

@@ -2,7 +2,7 @@
 // a DataPath moves the block bytes.
 //
 // Most calls without CallLimits time out after ClientOptions::timeout. If the node does not answer,
-// a call reports that in its result where it can. Otherwise it throws system_error.
+// a method either returns a failure or throws system_error.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -66,8 +66,8 @@ class DataPath {
   // Returns whether read() can fetch a strided range (evenly spaced pieces of a block) in one call.
   // REQUIRES: the range is aligned to checksum boundaries.
   virtual bool reads_strides(const RemoteLeases&, ByteRange) const { return false; }
-  // Returns whether the leased blocks are still in place. Without shared memory the client cannot
-  // see that, so the result is nullopt and the caller must ask the node.
+  // Checks in shared memory whether the leased blocks are still in place. Returns nullopt if memory
+  // is not shared; the caller must then ask the node.
   virtual std::optional<bool> still_held(const RemoteLeases&) const { return std::nullopt; }
   virtual bool can_view(const RemoteLeases&) const { return false; }
   // Returns whether write(), get() and read() accept blocks on this GPU. If not, the caller stages
@@ -196,8 +196,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   // Puts small blocks in one message, and larger ones with separate reserve, write and commit
   // steps.
   PutOutcome put_chunk(const PutRequest& request, const Memories& blocks, const CallLimits& limits);
-  // Prepares a put. Returns the object that tracks its blocks, and the Reserve message with which
-  // the caller asks the node for space.
+  // Prepares a put. Returns the put's state, and a Reserve message for the caller to send.
   std::pair<std::shared_ptr<RemoteGrants>, wire::Reserve> begin_put(const PutRequest& request,
                                                                     const CallLimits& limits);
   bool take_granted(RemoteGrants& grants, Io io, wire::Granted granted) const;
@@ -244,8 +243,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   const uint64_t pin_owner_ = random_id().low | 1;
   SessionPins pins_;  // In a cluster, pins_ stays empty because ClusterClient tracks the pins.
   std::atomic<uint64_t> views_{0};  // views_ counts the open leases of zero-copy views.
-  // views_likely_ is true if the caller read its last hit without copying. The next lookup then
-  // asks for zero-copy access in the same request, which saves a round trip.
+  // views_likely_ is true if the caller's last read was zero-copy. The next lookup then requests
+  // zero-copy access in advance, to save a round trip.
   std::atomic<bool> views_likely_{false};
   std::atomic<uint64_t> watch_seen_{0};
   std::atomic<bool> ended_{false};

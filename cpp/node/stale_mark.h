@@ -1,12 +1,12 @@
-// A node normally confirms a remove request only after writing it to the SSD's journal. If the
-// journal is slow, the node asks the masters to mark its disks as stale instead. A node that
-// restarts with this mark wipes its disks, so removed blocks cannot reappear.
+// A removed block must not reappear after a restart, so each removal waits for the SSD's journal.
+// If the journal is too slow, the node has the masters mark its disks as *stale* instead. Stale
+// disks are wiped when the node restarts.
 //
 // When the SSD's journal falls behind:
-//   1. A remove request times out, and calls want().
-//   2. A master marks the disks as stale. Requests stop waiting for the journal.
-//   3. The journal catches up, and end() makes requests wait again.
-//   4. Once all earlier requests are journaled, the masters erase the mark.
+//   1. A removal times out while waiting for the journal, and calls want().
+//   2. A master marks the disks as stale. Removals no longer wait.
+//   3. The journal catches up. After end(), removals wait again.
+//   4. Once all earlier removals are journaled, the masters unmark the disks.
 //
 // member/restoration.h sends the requests to mark and unmark the disks (wire::Missed::kDisks).
 //
@@ -22,8 +22,7 @@ namespace kvstore {
 
 class StaleMark {
  public:
-  // True if the masters have durable storage. They need it to remember that this node's disks may
-  // still hold removed blocks.
+  // True if the masters can mark this node's disks as stale. They need durable storage for that.
   std::atomic<bool> is_possible{false};
 
   void want() {
@@ -38,7 +37,7 @@ class StaleMark {
   uint64_t end() { return name_.exchange(0); }
 
  private:
-  // `stored_` starts at 2 so that is_stored() starts out false: `name_` is always zero or odd.
+  // `name_` is always zero or odd, so it never equals this value.
   static constexpr uint64_t kNoName = 2;
   std::atomic<uint64_t> name_{0}, stored_{kNoName};
 };

@@ -100,8 +100,8 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   entry.set_name(block.key, space.id << kPartSizeBits | block.part_size, block.version);
   entry.slot = block.slot;
   entry.num_leases = entry.num_pins = 0;
-  // A full SSD may accept only blocks that have been used more than once. A copy from another node
-  // counts as such a block. Otherwise the SSD could refuse a popular block just because it moved.
+  // A full SSD may refuse blocks that were used only once. A block from another node may have been
+  // popular there, so mark it as reused.
   entry.flags = in_tier || origin == Origin::kCopy || block.reused
                     ? Entry::kInUse | Entry::kUsedAgain
                     : Entry::kInUse;
@@ -181,8 +181,8 @@ bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
   }
   note_use(stripe, id, stamp);
   order_.touch(stripe, id, stamp, used);
-  // Briefly protect the block from eviction, as a put would. Cluster clients send a touch instead
-  // of a put when the block is already stored.
+  // If a block is already stored, a cluster client touches it instead of putting it again. So a
+  // touch must briefly protect the block from eviction, just as a put does.
   used ? planned_.protect(stripe, id) : planned_.protect_prefix(stripe, id);
   return true;
 }
@@ -490,9 +490,8 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
 Cause BlockTable::cause_of(Reason reason, EvictionClass eviction_class) const {
   if (reason == Reason::kEvicted) {
     if (tier_index_.tier() == nullptr) return Cause::kEvictedDram;
-    // The block left DRAM without reaching the SSD, which normally means that the SSD refused it.
-    // But the adaptive policy evicts a block from both tiers at once, so report that case as an SSD
-    // eviction.
+    // The evicted block is not on the SSD. Either the adaptive policy evicted it from both tiers,
+    // or the SSD refused it.
     const bool given_up =
         eviction_class == EvictionClass::kEvictFirst && planned_.is_active(clock_.current());
     return given_up ? Cause::kEvictedSsd : Cause::kRefusedSsd;

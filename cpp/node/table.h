@@ -52,9 +52,8 @@ struct Committing {
   // `copied_at` is the time (BatchClock) at which this node asked another node for the block. It is
   // zero for a block from any other source.
   uint64_t copied_at = 0;
-  // `put_at` is the time (BatchClock) at which a client put the block. It shows whether the put
-  // came after a recent removal of the key. A copy from another node usually has zero here, because
-  // the sender remembers this time only for recently removed keys.
+  // `put_at` is the time (BatchClock) at which a client put the block. It is needed only if the key
+  // was recently removed (tombstones.h), and may be zero otherwise.
   uint64_t put_at = 0;
   bool hot = false;  // True for an extra replica of a hot block; such replicas have a space limit.
   // In a warm restart, `reused` is true if the block was used more than once before the restart.
@@ -111,17 +110,16 @@ class BlockTable {
   void lease_again(EntryRef ref);  // REQUIRES: the entry is already leased.
   void release(EntryRef ref);
 
-  // Protects a block from eviction until a matching unpin(). The block may be removed and put again
-  // before then. Pass `*generation` to unpin(), so that it leaves the new block alone.
+  // Protects a block from eviction until unpin(). Pass `*generation` to unpin(), to avoid unpinning
+  // a newer block with the same key.
   bool pin(const BlockKey& key, const Namespace& space, uint64_t* generation = nullptr,
            uint64_t* bytes = nullptr);
   bool unpin(const BlockKey& key, const Namespace& space, uint64_t generation = 0);
-  // Sets or releases the block's persistent pin, which outlives the client's session. Returns false
-  // on failure, for example if the block is not in DRAM. `moved` means that the pin comes from
-  // another node or from before a restart. Such a pin may exceed the tenant's pin quota.
+  // Sets or releases a persistent pin, which outlives the client's session. Returns false on
+  // failure. Set `moved` when migrating or restoring a pin, so that it may exceed the pin quota.
   bool keep(const BlockKey& key, const Namespace& space, bool kept, bool moved = false);
-  // Releases the block's persistent pin. A pinned copy may still be on its way from another node,
-  // and must not bring the pin back. So this also records the time, for unkept_since() to check.
+  // Releases the block's persistent pin. Also records the time, so that a late copy from another
+  // node cannot bring the pin back.
   bool unkeep(const BlockKey& key, const Namespace& space);
   bool unkept_since(const BlockKey& key, const Namespace& space, uint64_t batch);
   bool remove(const BlockKey& key, const Namespace& space, bool* was_kept = nullptr);
@@ -203,8 +201,8 @@ class BlockTable {
   std::atomic<int64_t> busy_bytes_{0};
   std::atomic<uint64_t> num_leased_{0}, hot_bytes_{0};
   std::atomic<bool> evicting_{false};
-  // `clears_` counts the clear() calls that left their blocks to be freed in the background.
-  // `clears_swept_` counts the calls whose blocks have since been freed.
+  // clear() frees a large namespace in the background. `clears_` is the number of such jobs
+  // requested, and `clears_swept_` is the number finished.
   std::atomic<uint64_t> clears_{0}, clears_swept_{0};
   BlockCounters counters_;
 };

@@ -35,15 +35,15 @@ class TierIndex {
   // Returns nullopt if the SSD has no readable copy.
   std::optional<RecordUse> touch(const LockedStripe& stripe, const BlockName& name, Stamp stamp,
                                  uint8_t replicas);
-  // Adds a newly written SSD block to the index. The key may still have an unreadable copy, on an
-  // offline disk or from before a clear(). That copy is erased.
+  // Adds a newly written SSD block to the index. Erases any older copy, such as one on an offline
+  // disk.
   void commit(const LockedStripe& stripe, const BlockName& name, TierRef ref, BlockRecord record);
   // Erases the block's SSD copy, even on an offline disk. Returns whether there was one.
   bool erase(const LockedStripe& stripe, const BlockName& name);
   // Erases all blocks from the SSD tier and returns their number. Copies in DRAM stay.
   size_t erase_all();
   void erase_if_cleared(const LockedStripe& stripe, const TierBlock& block);
-  // Returns whether any block restored from the SSD has a target replica count above one.
+  // Returns whether the SSD held any replicated block at startup.
   bool has_restored_replicas() const { return restored_replicas_.load(); }
   size_t size(const LockedStripe& stripe) const { return refs_[stripe].size(); }
 
@@ -53,8 +53,8 @@ class TierIndex {
   }
   // Returns the digests of the namespaces whose tenants are over their SSD quota.
   std::set<const std::string*> over_quota() const;
-  // Erases an evicted or corrupt block from the SSD, and returns whether it did. The block may
-  // already be gone, or a recent access may have cancelled its eviction.
+  // Erases an evicted or corrupt block from the SSD. Returns false if the block is already gone, or
+  // if a recent access has cancelled the eviction.
   bool lose(const TierBlock& block, bool evicted);
   // Indexes a block found on disk at startup. Returns false if the block is already indexed or
   // belongs to an old namespace version. `space` must be the record's namespace.

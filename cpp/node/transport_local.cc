@@ -16,10 +16,10 @@ constexpr Nanos kCopyShare = 4;
 // A waiting put checks for Ctrl-C at this interval, because a signal does not wake it.
 constexpr Nanos kInterruptPoll = 100 * kMillisecond;
 
-// Returns whether a get may tell the client to retry the blocks that are on SSD. A retry is
-// pointless if pinned blocks fill all of DRAM, because nothing can be loaded.
+// Returns whether a get may answer "try again later" for blocks on the SSD.
 bool may_defer(Node& node, const CallLimits& limits) {
   if (limits.ssd_bytes_max != UINT64_MAX) return limits.defers();
+  // If DRAM is full of pinned blocks, nothing can be loaded from the SSD, so a retry is pointless.
   const uint64_t pinned = node.blocks().quotas.num_pinned();
   const bool only_pins = pinned > 0 && pinned >= node.blocks().order.num_blocks() &&
                          pinned >= node.pool().usage().slots;
@@ -75,8 +75,8 @@ void LocalTransport::reserve_more(GrantBatch& grants, bool chain, const CallLimi
   Interrupt::block([&] {
     RoomWait room(*node_);
     while (true) {
-      // sleep() notices only the wakeups that come after attempt(). So call attempt() before
-      // checking for cancellation, or this thread could sleep through a cancel.
+      // attempt() starts listening for wakeups. Call it before checking for cancellation, or this
+      // thread could miss a cancel and go to sleep.
       room.attempt();
       if (limits.stopped() || try_more(grants, chain, room.overdue(limits.deadline)) ||
           room.useless(grants.num_granted()) || limits.passed())
@@ -259,19 +259,20 @@ wire::Explained LocalTransport::explain(KeySpan keys, uint16_t ranks) {
   return why;
 }
 
-// Returns the keys that changed since the last call, and the current tier of each of `keys`. The
-// changes are collected first, so that the next call reports anything newer than the lookup.
+// Returns the keys that changed since the last call. Also returns the current tier of each key in
+// `keys`.
 wire::Watched LocalTransport::watch(KeySpan keys) {
   Blocks& blocks = node_->blocks();
   const std::lock_guard lock(watch_mutex_);
   if (changes_ == nullptr) changes_ = blocks.change_log.watches().begin(session_->space());
+  // Collect the changes before looking up the keys, so that no change is lost between the two.
   auto [resync, changed] = blocks.change_log.watches().take(changes_.get());
   wire::Watched watched{std::vector<uint8_t>(keys.size()), std::move(changed), resync,
                         ++num_watches_};
   for (size_t i = 0; i < keys.size(); ++i) {
     const BlockName name = blocks.stripes.name(keys[i], session_->space());
-    // Another thread may be adding or dropping this block. find() takes the same lock as that
-    // thread, so the change shows up either in this lookup or in the next watch() call.
+    // find() takes a lock, so it waits for any change to this block that is in progress. Later
+    // changes are reported by the next watch() call.
     const auto [stripe, id] = blocks.stripes.find(name);
     const bool demoted = id == kNotHere && blocks.tier_index.find(stripe, name);
     const TierKind tier = id != kNotHere ? TierKind::kMemory : TierKind::kNone;

@@ -39,8 +39,8 @@ class UseLog {
   void add_use(const Use& use) { add(&used_, use); }
   void add_put(const Use& use) { add(&put_, use); }
 
-  // Moves logged accesses and puts into `delta`, the next report to the master. Very recent puts
-  // stay in the log, because the client may still be writing the other replicas.
+  // Moves the log's entries into `delta`, the next report to the master. A very recent put stays in
+  // the log, because the client may still be writing the other replicas.
   void take(Nanos eviction_age, Nanos now, wire::CopyDelta* delta) {
     if (!is_on()) return;
     const Nanos period = std::min(eviction_age / kPeriodsInAge, timing.copies.use_period_max);

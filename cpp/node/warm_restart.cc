@@ -209,9 +209,8 @@ std::pair<uint64_t, uint64_t> WarmRestart::grants_and_leases() const {
 Descriptor WarmRestart::write_manifest(ManifestHead head,
                                        std::span<const std::shared_ptr<Session>> sessions,
                                        std::string* error) {
-  // Blocks from the previous restart may still be waiting for a master to confirm that they are
-  // valid. Restore them now, so that the next process inherits them too. This is safe, because the
-  // next process asks a master before serving them.
+  // The previous restart may still be waiting for a master to validate its blocks. Restore them
+  // now, so that they are not lost. The next process will have them validated before serving them.
   commit();
   const std::lock_guard lock(mutex_);
   std::unordered_map<SlotId, Hold> holds = holds_;

@@ -6,9 +6,9 @@
 //   2. The node starts serving without them. note_removal() records the keys that clients remove.
 //   3. commit() makes the remaining blocks readable, or drop() discards them all.
 //
-// Clients of the old process may still read or write some slots through shared memory. Such a slot
-// is called a *hold*, and must not be reused yet. Each client keeps a file lock while it maps the
-// pool. free_holds() runs periodically, and frees a slot once its clients' locks are gone.
+// Clients of the old process may still access some slots through shared memory. These slots are
+// called *holds*, and cannot be reused until those clients unmap the pool. A client signals that by
+// releasing a file lock, which free_holds() polls.
 //
 // Threads: any. The class has no thread of its own, but uses the Copier's threads to fill the
 //   table.
@@ -60,15 +60,14 @@ class WarmRestart {
   struct Hold {
     uint64_t length = 0;
     std::vector<uint64_t> locks;
-    // A client from before the restart may still be reading the block in this slot. `lease` keeps
-    // the slot from being reused. It is kNoEntry if no block was restored here.
+    // If a block was restored in this slot, `lease` keeps the slot from being reused.
     EntryRef lease = kNoEntry;
   };
   uint64_t settle(bool commits);
   // A Lane is one thread's list of blocks to restore or discard, oldest first.
   using Lane = std::vector<std::pair<Manifest::Cursor, SlotId>>;
   // Distributes the next batch of blocks among the threads. Returns false if no blocks were left.
-  // REQUIRES: settle() holds mutex_ during deal(), settle_lane() and commit_one().
+  // REQUIRES (all three methods): settle() has locked mutex_.
   bool deal(std::span<Lane> lanes);
   void settle_lane(const Lane& lane, bool commits);
   bool commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size, EntryRef* lease);

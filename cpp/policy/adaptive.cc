@@ -9,8 +9,7 @@ constexpr size_t kGhostsPerBlock = 5, kGhostsMin = 32768;
 // The policy learns a reuse rate for each group of similar prompts. Until a group has seen this
 // many prompts, its rate is estimated mostly from related groups.
 constexpr double kPriorTurns = 4;
-// Old reuse statistics lose half their weight after this many prompts. If the cache holds more
-// prompts than this, that larger number is the half-life.
+// Reuse statistics decay with a half-life of at least this many prompts.
 constexpr double kHalfLifeTurns = 2000;
 constexpr size_t kTurnsPerTraining = 64, kEvictionsPerTraining = 1024;
 // A prefix with at least this many different continuations, such as a system prompt, counts as
@@ -215,8 +214,8 @@ void AdaptivePolicy::release(BlockId id, uint64_t put) {
 
 // ---- victim selection ---------------------------------------------------------------------------
 
-// Returns the next block to evict. Recent puts protect blocks from eviction, which may leave no
-// candidate at all. In that case the oldest puts lose their protection early.
+// Returns the next block to evict. New blocks are normally protected from eviction. If nothing else
+// can be evicted, they lose that protection, oldest first.
 std::optional<AdaptivePolicy::BlockId> AdaptivePolicy::victim(Share share) {
   if (!std::exchange(evicting_, true) || new_evictions_ > kEvictionsPerTraining) train();
   if (const auto [since, id] = shares_[share].rest; id != kNoBlock && blocks_[id].is_leaf() &&

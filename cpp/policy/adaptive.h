@@ -35,14 +35,14 @@ class AdaptivePolicy {
   struct Link {
     BlockId id = kNoBlock;
     uint64_t name = 0;  // The name is a hash of the block's key.
-    // use() fills in these two fields. `was_kept` is true if the block was already in the policy's
-    // simulated cache. `since` is the block's previous access time, if known.
+    // use() sets `was_kept` if the block was already in the simulated cache.
     bool was_kept = false;
+    // use() sets `since` to the block's previous access time, if known.
     std::optional<Ticks> since{};
   };
 
-  // Records an access to a prompt's blocks. A long prompt may take several calls, each with a
-  // longer `chain`. `skip` is then the length of the previous call's `chain`.
+  // Records an access to a prompt's blocks. A long prompt may take several calls; `skip` is the
+  // number of blocks that the earlier calls covered.
   // REQUIRES: `now` is later than in the previous call, and no block appears twice in `chain`.
   void use(std::span<Link> chain, size_t skip, Share share, Ticks now, bool needs_tail);
   // Appends a block to the prompt that ends at `parent`, and returns the parent's access time. If
@@ -59,8 +59,7 @@ class AdaptivePolicy {
   Ticks last_use(BlockId id) const { return blocks_[id].since; }
   size_t size() const { return num_kept_; }
   size_t size(Share share) { return shares_[share].num_kept; }
-  // Tells the policy how far back an LRU cache would reach: `horizon` is the last-access time of
-  // that cache's oldest block.
+  // `horizon` is the last-access time of the oldest block that an LRU cache would hold.
   void set_horizon(Ticks horizon) { horizon_ = horizon; }
   Ticks oldest_use() const;  // Returns the earliest last-access time of any leaf block.
   std::string audit() const;
@@ -82,8 +81,8 @@ class AdaptivePolicy {
     // be empty.
     std::map<Class, Leaves> leaves;
     size_t num_kept = 0;
-    // With sliding-window attention, evicting a prompt's last block makes the earlier blocks
-    // useless, so they are evicted next. `rest` is the access time and id of the next one to go.
+    // With sliding-window attention, a partly evicted prompt is useless. `rest` identifies the next
+    // block to evict from such a prompt.
     Leaves::value_type rest{0, kNoBlock};
   };
   struct Turn {

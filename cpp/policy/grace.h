@@ -1,11 +1,11 @@
-// Grace tracks the *grace period* in which a put's blocks are protected from eviction, so that a
-// client can read what it has just stored.
+// Grace protects newly stored blocks from eviction for a short *grace period*, so that a client can
+// read them back.
 //
-// A put's blocks are safe from eviction for three seconds after the commit. The protection ends
-// sooner if later puts write 1/32 of the pool. The last put that wrote data always stays protected.
+// A new block is safe from eviction for three seconds, or until newer blocks fill 1/32 of the pool.
+// The blocks of the latest non-empty put are always safe.
 //
-// A put also protects the earlier blocks of its prompt from eviction. It protects at most 1/16 of
-// the pool this way, so that one long prompt cannot push out everything else.
+// When a put extends a prompt, the existing prefix is also protected from eviction. This is limited
+// to 1/16 of the pool, so that one long prompt cannot push out everything else.
 //
 // The caller registers each protected block with hold(). Grace calls back when that block may be
 // evicted again.
@@ -31,8 +31,8 @@ class Grace {
   // Puts are numbered in commit order. Returns the sequence number of the next one.
   uint64_t next() const { return first_ + puts_.size() - 1; }
   bool covers(uint64_t put) const { return put == latest_ || (put >= first_ && put <= next()); }
-  // Records that the given put protects a block from eviction. When the protection ends, the block
-  // is passed to the `release` callback. REQUIRES: covers(put).
+  // Protects a block from eviction until the grace period of `put` ends.
+  // REQUIRES: covers(put).
   void hold(uint64_t put, EntryRef entry) {
     (put < first_ ? held_by_latest_ : puts_[put - first_].held).push_back(entry);
   }

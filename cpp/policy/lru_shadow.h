@@ -25,9 +25,8 @@ class LruShadow {
       ++size_;
     }
   }
-  // Simulates a lookup of a block that was last accessed at `since`. On a hit, removes the block
-  // and returns true. Look up a prompt's blocks in order: if 3 of its 8 blocks remain, the first 3
-  // calls are the hits.
+  // Removes one block whose last-access time is `since`. Returns false if none is left, which means
+  // a cache miss. Call this for a prompt's blocks from first to last.
   bool take(Ticks since) {
     Use* const use = find(since);
     if (use == nullptr || use->blocks == 0) return false;

@@ -6,9 +6,8 @@ namespace {
 // Eviction hints take time to reach the nodes. So 1/48 of DRAM and 1/16 of the SSD are marked for
 // eviction before the space is needed. The SSD needs more, because it frees space in large chunks.
 constexpr double kDramAhead = 1.0 / 48, kSsdAhead = 1.0 / 16;
-// Nodes can run out of blocks that are marked for eviction. More blocks are then marked in advance,
-// up to an extra 1/8 of the cache. This margin shrinks by about 1/4 each time the cache's contents
-// are replaced.
+// If the nodes run out of blocks to evict, Plan marks extra blocks for eviction: at most 1/8 of the
+// cache. This extra amount shrinks by about 1/4 with each full turnover of the cache.
 constexpr double kShortfallMax = 1.0 / 8, kShortfallFills = 4;
 constexpr size_t kAwaitedVictimsMax = 1 << 17, kScrubbedAtOnce = 512;
 constexpr Nanos kRepeatWithin = 2 * kMillisecond, kSavedWithin = 30'000 * kMillisecond;
@@ -61,6 +60,7 @@ void Plan::classify(std::span<const BlockId> ids, bool retain) {
   }
   for (; awaited_victims_.size() > kAwaitedVictimsMax; awaited_victims_.pop_front()) {
     const auto [id, since] = awaited_victims_.front();
+    // Skip the block if it has been stored or looked up since it was queued.
     if (records_[id].state != State::kAwaited || policy_.last_use(id) != since) continue;
     set_state(id, State::kLost);
     forget_if_needless(id);
@@ -116,12 +116,12 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
   classify(added, true);
 }
 
-// Counts this prompt's hits under the adaptive policy and under LRU, so that the better one can be
-// chosen. LRU is always simulated. The adaptive policy is simulated only while nodes use LRU.
+// Counts this prompt's hits under the adaptive policy and under LRU, so that the better policy can
+// be chosen.
 void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, bool needs_tail) {
   Share& own = shares_[share_of(tenant)];
-  // Tenants normally share one simulated LRU cache, but a tenant at its quota gets its own. After a
-  // switch, the tenant's blocks may be in either cache, so search both.
+  // A tenant at its quota moves from the shared LRU simulation to a private one, and may move back.
+  // Its blocks can be in either, so search both.
   Share& other = shares_[share_of(tenant) == 0 && shares_.contains(tenant) ? tenant : 0];
   own.lru.trim(capacity_of(own));
   size_t plan_end = skip, lru_end = skip, never_seen = 0;
@@ -129,6 +129,7 @@ void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, b
     const Link& link = links[depth];
     const bool in_lru = link.since && (own.lru.take(*link.since) || other.lru.take(*link.since));
     const State state = records_[link.id].state;
+    // While the adaptive policy is active, count its real hits. Otherwise, simulate them.
     const bool in_plan =
         is_active() && state != State::kAwaited ? state == State::kHeld : link.was_kept;
     if (depth >= skip && !link.since) ++never_seen;
@@ -136,7 +137,7 @@ void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, b
     if (depth == plan_end && in_plan) ++plan_end;
   }
   // With sliding-window attention or recurrent state, a cached prompt is useless without its last
-  // blocks. A policy that evicted those blocks gets no hits for this prompt.
+  // blocks. If they were evicted, count no hits.
   for (size_t* const end : {&plan_end, &lru_end}) {
     if (needs_tail && *end < links.size() && links[*end].since) *end = skip;
   }
@@ -185,14 +186,13 @@ std::optional<bool> Plan::moved(const BlockKey& key, bool arrived) {
   return retain;
 }
 
-// Records that a block has left the cache. If it was meant to stay, its node probably ran out of
-// blocks marked for eviction. More blocks are then marked in advance.
+// Records that a block has left the cache. `retain` is true if the policy wanted to keep it.
 void Plan::note_loss(AdaptivePolicy::Share number, bool retain) {
   Share& share = shares_[number];
   const double block = 1 / static_cast<double>(share.num_held);
   share.shortfall *= 1 - block / kShortfallFills;
-  // A prompt that is too long for the cache also forces out blocks that were meant to stay. Marking
-  // more blocks for eviction would not help there, so the size check skips that case.
+  // A node evicts a retained block when too few blocks are marked for eviction, so mark more. Skip
+  // this if a prompt was simply too long for the cache.
   if (retain && is_active() && policy_.size(number) <= share.num_held)
     share.shortfall = std::min(kShortfallMax, share.shortfall + block);
 }

@@ -2,14 +2,14 @@
 // is part of the adaptive eviction policy. It runs on the leading master, on a standalone node, and
 // in the simulator.
 //
-// Plan steers eviction by sending hints to the nodes. When a client looks up a prompt, its blocks
-// are marked *retain*, even before they are stored. When those blocks no longer fit, some are
-// marked *evict first*. Nodes follow the hints only while that gives more hits than LRU
-// (policy_selector.h).
+// Plan steers eviction by sending hints to the nodes. When a client looks up a prompt, Plan marks
+// the prompt's blocks as *retain*. When the cache fills up, Plan marks some blocks as
+// *evict first*. Nodes follow the hints only while that beats LRU (policy_selector.h).
 //
-// Plan estimates the cache's capacity as the number of stored blocks plus the free room. So it need
-// not know about block sizes, ranks or replicas. It keeps slightly fewer blocks than fit, so that
-// some are already marked for eviction when a node needs space.
+// Plan measures the cache's capacity in blocks: those stored, plus those that still fit. It needs
+// no knowledge of block sizes, ranks or replicas.
+//
+// Plan marks blocks for eviction shortly before the nodes need the space.
 //
 // A tenant at its quota may evict only its own blocks. Its evictions are therefore planned
 // separately, in a partition of the cache called a *share*.
@@ -50,8 +50,8 @@ class Plan {
   // Records that a put appended blocks to a prompt. keys[0] is the block just before the new ones.
   // The call is ignored if that block is unknown.
   void extended(std::span<const BlockKey> keys);
-  // Call this when a node stores or drops any TP rank's shard of a block. Returns the block's
-  // eviction hint: true to keep it, or false to evict it first. Returns nullopt for unknown blocks.
+  // Records that a node has stored or dropped a shard of a block. Returns whether the block should
+  // be kept, or nullopt if the block is unknown.
   std::optional<bool> moved(const BlockKey& key, bool arrived);
   void set_at_quota(std::set<Tenant> tenants) { at_quota_ = std::move(tenants); }
   bool is_at_quota(Tenant tenant) const { return at_quota_.contains(tenant); }
@@ -85,8 +85,8 @@ class Plan {
   using BlockId = AdaptivePolicy::BlockId;
   using Link = AdaptivePolicy::Link;
   enum class State : uint8_t { kVacant, kAwaited, kHeld, kLost };
-  // A Record tracks one block, starting when a prompt first includes it. The Record is freed once
-  // the block is both chosen for eviction and gone from the cache.
+  // A Record tracks one block. It is freed after Plan has chosen to evict the block and the nodes
+  // have dropped it.
   struct Record {
     BlockKey key;  // The key of rank 0 represents all shards of the block.
     Tenant tenant = 0;
@@ -96,8 +96,8 @@ class Plan {
   struct Share {
     LruShadow lru;
     size_t num_held = 0;
-    // Blocks are marked for eviction before the nodes need the space. `shortfall` is an extra
-    // fraction of the cache to mark. It grows whenever the nodes run out of marked blocks.
+    // `shortfall` is an extra fraction of the cache to mark for eviction. It grows whenever the
+    // nodes run out of marked blocks.
     double shortfall = 0;
   };
   static BlockKey first_shard(const BlockKey& key) {
@@ -124,9 +124,8 @@ class Plan {
   std::unordered_map<uint64_t, BlockId> ids_;  // Maps a key's hash to its BlockId.
   std::deque<Record> records_;                 // This deque is indexed by BlockId.
   std::vector<BlockId> vacant_;
-  // A block can be chosen for eviction after its lookup but before its put. That put may never
-  // come, so such blocks are queued here and the oldest are forgotten. The saved access time shows
-  // whether a block has been looked up again since.
+  // These blocks were chosen for eviction before they were even stored. They may never arrive, so
+  // the oldest entries are dropped when the queue is full.
   std::deque<std::pair<BlockId, Ticks>> awaited_victims_;
   std::map<AdaptivePolicy::Share, Share> shares_{{0, {}}};
   std::set<Tenant> at_quota_;
