@@ -107,9 +107,8 @@ Removed AllNodes::apply(Removal::Kind kind, KeyOperation operation, KeySpan keys
   return removed;
 }
 
-// Clears the namespace by raising its version. The master chooses the new version, so that all
-// nodes agree on it. A restarted master may choose a version that is too low, in which case the
-// clear is retried.
+// Clears the namespace by raising its version. The master picks one new version for all nodes. If a
+// restarted master picks too low a version, the client asks again.
 uint32_t AllNodes::clear() {
   wire::Cleared next;
   std::mutex mutex;
@@ -240,8 +239,8 @@ wire::Located AllNodes::settled_list(KeySpan keys) {
   }
 }
 
-// Before an upsert overwrites keys, this method asks the master whether they are stored. If all are
-// missing, the client caches that answer, so the upsert's put need not ask again.
+// Asks the master whether any of the keys is stored. If none is, the answer is cached for the put
+// that follows.
 AllNodes::Look AllNodes::look(KeySpan keys) {
   const wire::Located located = settled_list(keys);
   const bool any_held = !located.settled || std::ranges::any_of(located.runs, [](const auto& run) {
@@ -305,8 +304,8 @@ std::vector<bool> AllNodes::disputed(KeySpan keys, std::optional<uint64_t> reach
   for (size_t i = 0; i < members.size(); ++i) {
     if (answers[i].result == Answer::kApplied) answered += members[i]->node.epoch;
   }
-  // The comparison must cover the same nodes that removed the old values, or by default all nodes.
-  // Otherwise a conflicting value could go unseen, so report every key as a conflict.
+  // If the set of nodes has changed, we could overlook a conflicting value. To be safe, report a
+  // conflict for every key.
   if (answered != reached.value_or(all)) return std::vector<bool>(keys.size(), true);
   std::map<size_t, std::vector<uint8_t>> first;
   for (const auto& [client, here] : held) {

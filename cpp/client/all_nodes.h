@@ -26,9 +26,9 @@ class AllNodes {
   };
   Look look(KeySpan keys);
   void check() { apply(Removal::Kind::kRemove, KeyOperation::kRemove, {}); }
-  // Raises a counter on every online node before keys are overwritten. An offline node keeps the
-  // old count, so it can tell later that its values may be stale. Returns false if the node list
-  // has changed since look().
+  // Announces an upsert by raising a counter on every online node. When an offline node returns,
+  // its lower count shows that it missed the upsert.
+  // Returns false if the node list has changed since look().
   bool raise_counter(uint64_t list);
   // Two clients that overwrite a key at the same time may leave different values on different
   // nodes. Returns, for each key, whether this may have happened.

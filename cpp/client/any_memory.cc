@@ -38,8 +38,7 @@ Status call_on_gpu(Endpoint& transport, std::vector<BlockMemory> blocks, const D
   call.set_engine_wait(
       [&](bool* waited, std::string* why) { return wait_for_streams(gpu, limits, waited, why); });
   for (BlockMemory& block : blocks) block.set_gpu(&call);
-  // A save waits for the engine's CUDA streams first, so that it holds no pool memory while
-  // waiting.
+  // When saving, wait for the engine's CUDA streams now. Waiting later would tie up pool memory.
   if (flow == GpuFlow::kToGpu || call.await_engine()) move(blocks);
   *error = call.error();
   return call.gave_up();

@@ -117,7 +117,7 @@ size_t ClusterClient::apply_at_holders(KeyOperation operation, Keys keys, PinLim
   map_.require_known(wait, "nothing was changed");
   for (Run& run : map_.locate_all(keys, wait)) {
     if (run.holders.empty()) run.holders = std::move(run.late);
-    // Prefetch only one replica, since a get needs only one in DRAM.
+    // A get reads only one replica, so prefetch only one.
     if (operation == KeyOperation::kPrefetchLater && !run.readers.empty())
       run.holders = {run.readers.front()};
     std::ranges::copy(left.first(run.blocks),

@@ -57,9 +57,8 @@ std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> ke
   if (!answer.by_nodes || !(master_->late() || master_->answers()) ||
       std::ranges::none_of(answer.runs, [](const Run& run) { return run.holders.empty(); }))
     return std::move(answer.runs);
-  // The master timed out, and asking the nodes directly did not find every block. The client may
-  // have skipped some nodes, so ask the master again. Keep half of the remaining time for reading
-  // the blocks.
+  // The master timed out, so we asked some nodes directly. Blocks are still missing, so try the
+  // master again. Save half of the remaining time for reading the blocks.
   Deadline half = wait;
   half.deadline -= (wait.deadline - monotonic_now()) / 2;
   return locate_by(keys, false, wait, {}, half).runs;
@@ -94,13 +93,13 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
                                          const std::optional<Deadline>& first_turn) {
   std::optional<wire::Located> located = ask_in_turn(question_of(keys, run, counted), first_turn);
   Answer answer{.runs = {}, .counted_hits = located ? located->hits : 0};
-  // Always allow some time to connect to the nodes, even after the caller's deadline. Slow cleanup,
-  // such as unmapping a dead node's shared memory, may have used up the timeout.
+  // Slow cleanup, such as unmapping a dead node's memory, may have used up the caller's timeout.
+  // Allow some time to connect to the nodes anyway.
   const Nanos until = std::max(wait.deadline, match_wait().deadline);
   const Members others = located && located->settled ? unheard(until) : Members{};
   if (!others.empty() && run)
-    // The master stopped at the first block that it does not know. That block may be on a node that
-    // has not reconnected since the failover. Ask again to locate the later blocks too.
+    // After a failover, the master's index has gaps until all nodes reconnect. Repeat the lookup
+    // without stopping at the first miss.
     located = ask_in_turn(question_of(keys, false, {}), turn_within(wait));
   answer.by_nodes = !located;
   if (!located || !located->settled) {
@@ -208,8 +207,8 @@ std::optional<wire::Located> ClusterMap::ask_in_turn(wire::Locate message,
 std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const Deadline& wait) {
   const Nanos load_ttl = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
                                     timing.cluster.load_ttl_min, timing.cluster.load_ttl_max / 2);
-  // Before removing blocks, the client must know which nodes have an SSD. A master older than wire
-  // version 4 reports this only in the full node list. Sending map_version 0 requests that list.
+  // Before wire version 4, only the full node list shows which nodes have an SSD. Removals need
+  // that information, so request the full list by sending 0.
   message.map_version =
       message.wants_membership && master_->wire_version() < 4 ? 0 : map_version_.load();
   message.wants_states = monotonic_now() - loads_at_.load() > load_ttl;
@@ -228,8 +227,8 @@ std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const 
   // Otherwise a thread could see an empty list and conclude that the cluster has no nodes.
   settled_.store(located.settled);
   has_map_.store(true);
-  // Even a busy master quickly answers a request without keys. Real lookups take longer, so limit
-  // how far such a reply can lower the latency estimate.
+  // A request without keys is fast even on a busy master. Do not let it pull the latency estimate
+  // too low.
   const Nanos least = message.keys.empty() ? std::min(round_trip_.load(), least_turn()) : 0;
   round_trip_.store(std::max(took, least));
   if (located.behind && monotonic_now() > stays_until_.load()) {
@@ -364,8 +363,8 @@ void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>
     size_t most = std::min({kReadersMax, run.holders.size(), run.blocks / kReaderBlocksMin});
     if (const auto client = most > 1 ? client_of(*first, 0) : nullptr)
       most = client->session().shares_memory() ? 1 : most;
-    // Splitting a read also splits its lease among the nodes. With wire version 1, a split lease
-    // cannot be passed to another process. So read from one node if any replica uses that version.
+    // Do not split the read if any node uses wire version 1. That version cannot pass a multi-node
+    // lease to another process.
     const auto shares = [](const MemberPtr& member) { return member->load().known; };
     while (run.readers.size() < most && std::ranges::all_of(run.holders, shares)) {
       MemberPtr next = choose(run, run.readers, nullptr);

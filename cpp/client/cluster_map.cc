@@ -122,8 +122,8 @@ MemberList ClusterMap::member_list(const std::optional<wire::Located>& member_re
     if (member_records->map_version != map_version_.load())
       list.complete_in = std::max<Nanos>(list.complete_in, 1);
   }
-  // The caller needs to know which nodes keep their blocks across a restart. A list cached from an
-  // old master (before wire version 4) may not show this, so assume that all its nodes do.
+  // Before wire version 4, the cached list may not show which nodes keep their blocks across a
+  // restart. In that case, assume that they all do.
   for (const MemberPtr& member : members_) {
     list.nodes.push_back({member->node.epoch, shown(member->node.address),
                           member->keeps.load() || (!list.fresh && !list.defers),
@@ -220,9 +220,8 @@ ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
   }
   unheard_.clear();
   for (const MemberPtr& member : members_) {
-    // After a failover, the new master may omit nodes that have not reconnected yet, so keep them.
-    // The exception is a master that loaded its node list from storage, because that list is
-    // complete.
+    // After a failover, the new master's node list may be incomplete, unless it was loaded from
+    // storage. Keep the missing nodes for now, because they may still reconnect.
     if (member->listed_by == master || located.durable ||
         std::ranges::count(fresh, member->node.epoch, epoch_of) > 0)
       continue;
@@ -260,8 +259,7 @@ ClusterMap::MemberPtr ClusterMap::member_for(const wire::ClusterNode& node,
   return member;
 }
 
-// Returns the nodes that have not yet reconnected after a master failover. The client forgets these
-// nodes after a timeout, or as soon as all of them are unreachable.
+// Returns the nodes that are still expected to reconnect after a master failover.
 ClusterMap::Members ClusterMap::unheard(Nanos until) {
   std::unique_lock lock(mutex_);
   if (unheard_.empty()) return {};
@@ -273,6 +271,7 @@ ClusterMap::Members ClusterMap::unheard(Nanos until) {
     return client != nullptr && client->session().epoch() == member->node.epoch;
   };
   if (doubts && std::ranges::any_of(members, is_alive)) return members;
+  // The nodes are unreachable or took too long to reconnect, so forget them.
   lock.lock();
   for (const MemberPtr& member : std::exchange(unheard_, {})) std::erase(members_, member);
   // The destructor of `members` closes the connections to the dropped nodes. Do not hold the lock
@@ -356,8 +355,8 @@ Nanos ClusterMap::usual_elsewhere(const Member& member, Direction direction, uin
   std::vector<Nanos> times;
   for (const MemberPtr& other : members()) {
     const Speed& speed = (*other).*direction;
-    // Keep the speed comparison fair: skip slow nodes, and never measure a network transfer against
-    // a shared-memory copy.
+    // Slow nodes would distort the baseline. So would comparing a network transfer with a
+    // shared-memory copy.
     if (other.get() == &member || speed.slow() || (other->mapped && !member.mapped)) continue;
     if (const Nanos usual = speed.usual(bytes)) times.push_back(usual);
   }

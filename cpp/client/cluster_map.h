@@ -119,8 +119,8 @@ class ClusterMap {
     message.wants_membership = true;
     return ask_master(std::move(message), wait);
   }
-  // Describes the nodes that a remove, unpin or clear request must reach. It also returns pointers
-  // to those nodes in `members`. Pass the result of fetch_membership() as the first argument.
+  // Lists the nodes that must receive a remove, unpin or clear request. `member_records` is the
+  // result of fetch_membership().
   MemberList member_list(const std::optional<wire::Located>& member_records,
                          Members* members) const;
   bool has_map() const { return has_map_.load(); }  // Returns whether a master has ever answered.
@@ -135,8 +135,7 @@ class ClusterMap {
   std::string why_unknown() const;
   // Waits until one of the given nodes answers, all are considered down, or the deadline passes.
   void await_any(std::span<const MemberPtr> members, const Deadline& wait);
-  // Asks the master how full each node is. The request is skipped if a reply from the last second
-  // already shows a node with room for `bytes`.
+  // Asks the master how full each node is, unless a recent reply already shows room for `bytes`.
   void refresh_loads(const Deadline& wait, uint64_t bytes = 0);
   // Returns whether the master's index is complete, that is, all responsive nodes have reported
   // their blocks.
@@ -154,12 +153,12 @@ class ClusterMap {
   // ---- where blocks are, and where they go
   struct Match {
     size_t hits_max = 0;
-    // `prefix` holds the prompt's leading keys, which the lookup skips. They are sent anyway, so
-    // that the master's eviction policy sees the whole prompt.
+    // A lookup may start in the middle of a prompt. `prefix` holds the earlier keys, because the
+    // master's eviction policy needs the whole prompt.
     std::span<const BlockKey> prefix;
   };
-  // A lookup that carries a Counted value is a prefix match. The master includes such lookups in
-  // its hit statistics, and shows them to the eviction policy.
+  // Pass a Counted value to include a lookup in the master's hit statistics. The eviction policy
+  // then learns from the lookup too.
   using Counted = std::optional<Match>;
   // Finds the nodes that hold each key. If the `run` flag is set, the search stops at the first
   // missing block.
@@ -181,7 +180,7 @@ class ClusterMap {
   // Finds the nodes that hold each key. Unlike locate(), it gives a slow master a second chance
   // before it reports a block as missing.
   std::vector<Run> locate_all(std::span<const BlockKey> keys, const Deadline& wait);
-  // Returns whether a block was recently found only on nodes that this client cannot reach.
+  // Returns whether this client recently located a block but could not reach any of its replicas.
   bool is_cut_off() const { return monotonic_now() < cut_off_until_.load(); }
   // Chooses the replica to read from. Returns null if all replicas are in the `failed` list.
   MemberPtr choose(const Run& run, const Members& failed, const MemberPtr& previous) const;

@@ -12,8 +12,8 @@ std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
   return shards;
 }
 
-// Builds the result of a prefix match from one TP rank's block locations. A block is a hit only if
-// every rank has stored it. `held_max` is the number of leading blocks that all other ranks have.
+// Converts one TP rank's block locations into a prefix match. The match is capped at `held_max`,
+// the shortest match among the other ranks.
 Matched matched_in(const std::vector<ClusterMap::Run>& runs, size_t held_max) {
   Matched matched{std::min(held_max, ClusterMap::num_blocks(runs)), 0, {}};
   for (const ClusterMap::Run& run : runs)
@@ -39,14 +39,14 @@ Matched ClusterMatcher::match(Keys keys, size_t skip, uint16_t ranks) {
     if (const auto found = map_.locate_groups(question, rank_of(asked.front()), keys.first(skip)))
       return matched_in(found->runs, leading_blocks(found->writers.front(), ranks));
   }
-  // Look up the prefix for one TP rank at a time, and keep the shortest match. Only the last
-  // request knows the final length, so only that request counts in the hit statistics.
+  // Look up the prefix for one TP rank at a time, and keep the shortest match.
   size_t held_max = asked.size();
   for (uint16_t rank = 0; ranks > 1 && rank < ranks && held_max > 0; ++rank) {
     if (rank == rank_of(asked.front())) continue;
     held_max = ClusterMap::num_blocks(
         map_.locate(shards_of(asked.first(held_max), rank), true, map_.match_wait()));
   }
+  // This lookup determines the final match length, so it is the one counted in the hit statistics.
   const std::vector<Run> runs =
       map_.locate(asked, true, map_.match_wait(), {{held_max, keys.first(skip)}});
   if (runs.empty()) require_answer();
@@ -61,8 +61,7 @@ std::optional<wire::GroupsMatched> ClusterMatcher::match_groups(const wire::Matc
   return wire::GroupsMatched{std::move(found->writers), on_disk};
 }
 
-// Reports where the stored prefix ends, and why. It checks each block with the block's node,
-// because the master's index entry may be stale or belong to another namespace.
+// Reports where the stored prefix ends, and why.
 wire::Explained ClusterMatcher::explain(Keys keys, uint16_t ranks) {
   map_.require_known(map_.master().default_wait(), "nothing can be explained");
   size_t blocks = keys.size(), on_disk = 0;
@@ -78,12 +77,12 @@ wire::Explained ClusterMatcher::explain(Keys keys, uint16_t ranks) {
         const auto client = most < run.blocks ? map_.client_of(*member) : nullptr;
         try {
           if (client == nullptr) continue;
+          // Ask the node itself. The master's entry may be stale, or belong to another namespace.
           const std::vector<bool> here = client->exists(asked.subspan(held, run.blocks));
           most = std::max(most, static_cast<size_t>(std::ranges::find(here, false) - here.begin()));
           lacks = most < run.blocks;
         } catch (const std::system_error&) {
-          // Skip the unreachable node. The master is asked below why blocks are missing, and its
-          // answer reports the outage.
+          // Skip the unreachable node. The master will report the outage when we ask it below.
           continue;
         }
       }

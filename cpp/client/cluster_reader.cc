@@ -12,9 +12,8 @@ namespace {
 // A read of at least kParallelBytes contacts its nodes in parallel. Smaller reads are not worth the
 // extra threads.
 constexpr uint64_t kParallelBytes = uint64_t{1} << 20;
-// A ticket is an id that lets another process use a lease. A lease on three nodes needs three
-// tickets, numbered 0 to 2. Bits 0-15 of each ticket hold its own number, and bits 16-31 hold the
-// highest number.
+// To share a lease with another process, the client creates one id (a ticket) per node. Bits 0-15
+// hold the ticket's index, and bits 16-31 hold the index of the last ticket.
 constexpr unsigned kPieceBits = 16;
 constexpr uint64_t kPieceMask = (1U << kPieceBits) - 1;
 
@@ -53,8 +52,7 @@ using LeasePiece = ClusterLeases::Piece;
 
 // Returns the batch's leases, grouped by node.
 std::span<LeasePiece> pieces_of(LeaseBatch& leases) {
-  // Before the client has connected, lookups return empty batches of a different class. Casting one
-  // of those to ClusterLeases would be invalid.
+  // An empty batch might not be a ClusterLeases object, so do not cast it.
   if (leases.items.empty()) return {};
   return static_cast<ClusterLeases&>(leases).pieces;
 }
@@ -146,9 +144,8 @@ GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range
 ClusterReader::Sources ClusterReader::sources_from_cache(Keys keys) {
   Sources sources;
   sources.others = map_.size() > 1;
-  // Fill gaps in the cached locations: if blocks 4 and 6 are on one node, ask that node for block 5
-  // too. A later request for block 5 could come too late, because loading the other two from SSD
-  // may evict it.
+  // Guess unknown locations: if blocks 4 and 6 are on one node, request block 5 with them.
+  // Otherwise the node might evict block 5 while it loads the other two from SSD.
   std::vector<uint32_t> numbers(keys.size());
   for (size_t i = 0, known = 0; i < keys.size(); ++i) {
     numbers[i] = map_.cached(keys[i]);
@@ -319,8 +316,8 @@ bool ClusterReader::make_view(LeaseBatch& leases) {
   const Nanos deadline = map_.master().default_wait().deadline;
   return std::ranges::all_of(pieces_of(leases), [&](LeasePiece& piece) {
     if (piece.client->session().shares_memory()) return piece.client->make_view(*piece.leases);
-    // These blocks are not in shared memory. A client with a local node expects in-place reads to
-    // work for every block, so give such a client a private copy.
+    // If this host runs a node, the caller expects to read every block in place. These blocks are
+    // not in shared memory, so copy them into this process.
     return !piece.fetched.empty() || (has_local_node() && fetch(*this, leases, piece, deadline));
   });
 }

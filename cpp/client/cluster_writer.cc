@@ -41,12 +41,12 @@ struct ClusterGrants : GrantBatch {
   // `home` is the node that granted the slots, or null if all blocks are already stored.
   std::shared_ptr<NodeClient> home;
   std::shared_ptr<GrantBatch> at_home;
-  // Only new blocks are sent to the node. `granted` lists their indices within the whole put.
+  // `granted` holds the indices of the put's new blocks. Only those blocks are sent to the node.
   std::vector<size_t> granted;
 };
 
-// Merges one node's result into the put's outcome. A block's status comes from its first replica,
-// so failing to write an extra replica does not fail the block.
+// Merges one node's result into the put's outcome. A block counts as stored once its first replica
+// is written, even if later replicas fail.
 void merge_node_outcome(const PutPlacement::Step& step, const std::string& node,
                         const PutOutcome& here, PutOutcome* whole) {
   whole->visible = whole->visible && here.visible;
@@ -97,17 +97,15 @@ PutOutcome ClusterWriter::put(const PutRequest& request, const Memories& blocks,
     };
     PutOutcome outcome = place(optimistic, false, limits, send);
     if (optimistic.is_confirmed()) return outcome;
-    // The put guessed that its blocks were new, but the master did not confirm the guess. The put
-    // must now start over, which resends all the keys of a long prompt. So stop guessing for a
-    // while.
+    // We guessed that the blocks were new, but the master did not confirm it. Restarting a put is
+    // costly for a long prompt, so stop guessing for a while.
     puts_until_guess_.store(kPutsAfterWrongGuess);
   }
   return place(request, false, limits, send);
 }
 
-// Returns whether the put should optimistically assume that its blocks are new. It can then reserve
-// slots without waiting for the master's existence check. Only small puts do so, because a wrong
-// guess may evict blocks needlessly.
+// Returns whether to guess that the put's blocks are new, instead of asking the master first. A
+// wrong guess may evict blocks needlessly, so this is done only for small puts.
 bool ClusterWriter::expects_new(const PutRequest& request) {
   constexpr uint64_t kBytesMax = uint64_t{64} << 20, kPoolShare = 64;
   if (!request.chain || request.lengths.empty() || puts_until_guess_.load() > 0) return false;
@@ -179,8 +177,8 @@ bool ClusterWriter::store_new(Put& put, std::vector<size_t> items) {
   return true;
 }
 
-// Sends blocks to one node. Returns nullopt if the node does not answer, or if this prompt already
-// takes up most of its pool.
+// Sends blocks to one node. Returns nullopt if the node is unreachable, or if it already holds too
+// many blocks of the same prompt.
 std::optional<PutOutcome> ClusterWriter::try_node(Put& put, const PutPlacement::Step& step,
                                                   const MemberPtr& member) {
   const auto client = map_.client_of(*member);
@@ -268,12 +266,12 @@ ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& r
   return existence;
 }
 
-// Asks the master to create the missing replicas right away. A tenant's client may not send this
-// request, because it could name another tenant's keys. Such a client relies on background
-// replication instead.
+// Asks the master to create the missing replicas right away.
 void ClusterWriter::ask_for_replicas(std::vector<BlockKey> keys) {
   NodeSession& master = map_.master();
   const auto replicas = static_cast<uint8_t>(master.options().replicas);
+  // Tenants must wait for background replication. If they could request replicas, one tenant could
+  // name another tenant's keys.
   if (keys.empty() || replicas < 2 || master.wire_version() < 2 || !master.answers() ||
       !wire::tenant_in(master.options().token.get().current).empty())
     return;
@@ -312,8 +310,8 @@ ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t 
   };
   if (!order.empty() && !order.front()->suspect.load() && !drains(order.front()))
     std::erase_if(order, drains);
-  // Send a small append to the same node as the prompt's previous put. Spreading a prompt is
-  // costly, because every later put must contact each node that holds part of it.
+  // Keep a prompt on few nodes, because each later put must contact them all. A small put therefore
+  // goes to the same node as the previous put.
   if (prefix != nullptr && lengths.size() < kLongChainBlocks) {
     std::ranges::stable_partition(order, [&](const MemberPtr& member) {
       return prefix->at(member).took_last_put && !member->suspect.load() && !member->puts.slow();
@@ -324,8 +322,8 @@ ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t 
   return order;
 }
 
-// Returns how many of the blocks to send to this node. One prompt may fill at most 7/8 of a node's
-// pool, because a full node would evict some of that prompt's own blocks and break its prefix.
+// Returns how many of the blocks to send to this node. A prompt may fill at most 7/8 of the node's
+// pool, so that it does not evict its own blocks.
 size_t ClusterWriter::chain_share(const PutRequest& request, std::span<const size_t> items,
                                   const MemberPtr& member, const LongPrefix* long_prefix) {
   const uint64_t slot_bytes = shape_bytes(shape_of(request.lengths[items.front()]));
@@ -352,8 +350,8 @@ std::shared_ptr<GrantBatch> ClusterWriter::reserve(const PutRequest& request,
     grants->home = client.shared_from_this();
     grants->at_home = client.reserve(part, own);
     grants->granted.assign(items.begin(), items.end());
-    // Treat a full node as a success, so that place() does not move on to another node. The caller
-    // can wait for space on this node with reserve_more().
+    // If the node is full, the caller can wait for space with reserve_more(). So report success
+    // anyway, to stop place() from trying another node.
     PutOutcome here = PutOutcome::all(
         items.size(), grants->at_home->given_up ? Status::kUnavailable : Status::kOk);
     here.parent_held = grants->at_home->parent_held;

@@ -1,6 +1,6 @@
-// ClusterWriter puts blocks into a cluster. It writes only new blocks, to the nodes that
-// PutPlacement chooses. Missing replicas of existing blocks are copied between nodes instead, so
-// that all replicas have identical bytes.
+// ClusterWriter puts blocks into a cluster, on the nodes that PutPlacement chooses. It writes only
+// new blocks. If an existing block needs more replicas, the nodes copy it themselves, which keeps
+// the replicas identical.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -39,8 +39,8 @@ class ClusterWriter {
   struct ExistenceCheck {
     std::vector<size_t> fresh;  // `fresh` has the indices of the new blocks, which must be written.
     std::vector<BlockKey> under_replicated_keys;
-    // `replicas` is the lowest replica count among the put's blocks that already exist. It is at
-    // most the configured count.
+    // Every block that was found has at least this many replicas. The value is capped at the
+    // configured replica count.
     uint32_t replicas = 0;
   };
   // If the put extends a long prompt, `prefix` says which nodes hold the prompt's earlier blocks.

@@ -6,8 +6,8 @@ bool Exchange::fail_over() {
   const std::shared_ptr<NetworkPaths> paths = connection_.paths;
   if (!lost_ || paths == nullptr) return false;
   const wire::Sever message = connection_.link->severing();
-  // Keep the failed connections open until the node knows about the failover. If they closed first,
-  // the node could assume that its last reply was lost, and release the leases in that reply.
+  // When a connection closes, the node may release the leases that it granted in its last reply.
+  // So keep the failed connections open until the node knows about the failover.
   std::vector<std::unique_ptr<Link>> lost;
   const uint64_t last_request = connection_.link->said();
   const bool sent = sent_;

@@ -59,9 +59,8 @@ class Exchange {
   //   3. The node reports the last request that it served on A.
   //   4. If that was request 6, the client can safely resend request 7.
   bool fail_over();
-  // After a failover, the node may already have executed the interrupted request. This method
-  // recovers the reply, or returns false if the caller should resend the request. Recovery can
-  // fail, so check ok() before using `answer`.
+  // Tries to recover the reply to a request that a failover interrupted. If it returns false,
+  // resend the request. Otherwise check ok() before using `answer`.
   template <class Answer>
   bool was_served(Answer* answer, bool repeatable) {
     if (!served_) return false;

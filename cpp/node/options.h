@@ -25,13 +25,13 @@ struct NodeOptions {
   unsigned copy_threads = 0;
   bool log_evictions = false;
   PolicyKind policy = PolicyKind::kLru;
-  // True for a cluster node, which timestamps accesses with real time so that block ages can be
-  // compared between nodes.
+  // True for a cluster node. Its access times come from a real clock, so that nodes can compare the
+  // ages of their blocks.
   bool in_cluster = false;
   std::vector<std::string> ssd;       // Lists one folder for each SSD.
   uint64_t ssd_bytes = 0;             // This capacity applies to each SSD separately.
   std::string ssd_admission = "all";  // The SSD tier admits "all" blocks or only "reused" ones.
-  double ssd_write_budget = 0;        // Limits the drive writes per day. Zero means no limit.
+  double ssd_write_budget = 0;        // The unit is drive writes per day. Zero means no limit.
   bool io_uring = true;  // If true, disk I/O uses io_uring where the kernel supports it.
   // For a warm restart, the new process must start within this time after the old one stops.
   Nanos keep_pool_ns = 0;

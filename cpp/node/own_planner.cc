@@ -40,11 +40,12 @@ void OwnPlanner::step(Nanos now) {
     spaces_ = blocks_.hints.spaces();
     take_changes();
     plan_->set_room(room());
-    // Choose only a limited number of eviction victims per call. After the cache is emptied, one
-    // call could otherwise work through every block that the policy still tracks.
+    // Limit the work per call. When the cache has just been emptied, the policy may want to evict
+    // all of its entries at once.
     size_t victims_left = kVictimsPerStep + prompts_.num_keys();
     prompts_.feed(*plan_, SIZE_MAX, [](const std::string&) { return Plan::Tenant{0}; });
     if (now_ - scrubbed_at_ >= kStepPause) {
+      // The node's change log can overflow, so the policy may still list blocks that are gone.
       plan_->scrub();
       scrubbed_at_ = now_;
     }
@@ -58,8 +59,7 @@ void OwnPlanner::step(Nanos now) {
   due_bytes_.store(blocks_.table.counters().committed_bytes.load() + pool_bytes_ / kStepShare);
 }
 
-// Tells the eviction policy which blocks the node has added or dropped. The log of these changes
-// can overflow, so Plan::scrub() also checks periodically for blocks that are gone.
+// Tells the eviction policy which blocks the node has added or dropped.
 void OwnPlanner::take_changes() {
   for (uint32_t number = 0; number < kStripes; ++number) {
     const StripeChanges changes =

@@ -1,6 +1,5 @@
 // OwnPlanner runs the adaptive eviction policy (policy/plan.h) on a node that has no master. The
-// policy learns from the prompts that clients look up. Those prompts are queued until the next put.
-// When no puts arrive, an occasional lookup processes the queue.
+// policy learns from the prompts that clients look up. It usually processes them at the next put.
 // Threads: any. mutex_ is taken before all other locks.
 #pragma once
 

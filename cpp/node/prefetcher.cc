@@ -118,13 +118,12 @@ void Prefetcher::keep_unread(Batch* batch) const {
 }
 
 // Returns whether another `bytes` can be prefetched without exceeding the limit on unread data.
-// Blocks stop counting once a client has read them. The oldest prefetches are checked first,
-// because they are the most likely to have been read.
 bool Prefetcher::has_room(uint64_t bytes) {
   std::erase_if(unread_, [now = monotonic_now()](const Batch& batch) {
     return batch.keys.empty() || batch.expires < now;
   });
   for (const Batch& batch : unread_) bytes += batch.bytes;
+  // Subtract the blocks that clients have read by now. They are most likely in the oldest batches.
   for (auto batch = unread_.begin(); bytes > unread_bytes_max_ && batch != unread_.end(); ++batch) {
     bytes -= batch->bytes;
     keep_unread(&*batch);

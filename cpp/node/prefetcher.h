@@ -1,9 +1,7 @@
-// Prefetcher promotes blocks from SSD while their requests wait in an engine's queue, so that the
-// later loads find them in DRAM.
+// While a request waits in an engine's queue, Prefetcher loads its blocks from SSD into DRAM.
 //
-// A long request queue must not flush DRAM, so prefetched blocks that are still unread may fill at
-// most a quarter of the pool. Further prefetches wait until earlier blocks are read. After a
-// minute, a request is considered abandoned and is forgotten.
+// Prefetching must not push everything else out of DRAM. It therefore pauses when unread blocks
+// fill a quarter of the pool. Each prefetch request expires after a minute.
 // Threads: any. The prefetch thread starts on first use.
 #pragma once
 

@@ -35,8 +35,8 @@ bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& rec
 
 struct Promoter::Promotion {
   size_t item;
-  // `held_before` is the number of earlier blocks in the request that were already in DRAM. Those
-  // blocks must not be evicted to make room for this one.
+  // The request found this many of its earlier blocks in DRAM. Loading this block must not evict
+  // them.
   size_t held_before;
   BlockName name;
   TierBlock block;
@@ -64,7 +64,7 @@ Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool ru
                                    const CallLimits& limits, const OnRead& on_read) {
   BlockTable& table = blocks_.table;
   Leases leases(table);
-  // Skip the SSD read after the deadline. It would evict blocks to load data that nobody waits for.
+  // Once the deadline has passed, nobody needs the data. Loading it would only evict other blocks.
   if (limits.passed() || !limits.waits || !table.any_demoted(keys, space, run)) return leases;
   const uint64_t batch = blocks_.clock.next(monotonic_now());
   std::vector<Promotion> promotions;
@@ -201,8 +201,8 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
         (!overdue && (tier.behind() || tier.status().catch_ups != catch_ups))) {
       std::this_thread::sleep_for(kRoomPause);
     } else if (leases->entries.size() > promotion->held_before) {
-      // DRAM has no room for this block, and the prompt's later blocks are useless without it.
-      // Release the lease on one of those later blocks, so that eviction can free its slot.
+      // DRAM is full. A prompt's later blocks are useless without this one, so let one of them be
+      // evicted.
       blocks_.table.release(leases->entries.back());
       leases->entries.pop_back();
     } else {

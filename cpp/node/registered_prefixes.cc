@@ -6,11 +6,10 @@
 namespace kvstore {
 namespace {
 
-// A long prompt is marked as used again by the time 1/64 of the pool has been written. This renews
-// its protection from eviction, which would end after twice as much data (policy/grace.h).
+// A prompt is protected from eviction only until 1/32 of the pool has been written
+// (policy/grace.h). Long prompts are refreshed at least twice as often, so they stay protected.
 constexpr uint64_t kStaleShare = 64;
-// A long prompt is marked as used again after the node has read and written enough bytes. Reads
-// evict nothing, so 8 bytes read count as only 1 byte written.
+// Reads evict nothing, so used_bytes() gives them only 1/8 of the weight of writes.
 constexpr uint64_t kUsesPerPut = 8;
 
 // Returns the limit on the total number of keys in registered prefixes. Each key takes 34 to 68
@@ -45,8 +44,8 @@ bool RegisteredPrefixes::is_stale(const RegisteredPrefix& chain, const Namespace
                             : pool_bytes_;
   const Nanos ttl =
       planned_.is_active(clock_.current()) ? timing.cluster.chain_stamp : timing.cluster.chain_ttl;
-  // Add jitter to the refresh threshold. Without it, the TP ranks would always refresh their
-  // blocks' access times in the same order. One rank's blocks would then always be evicted first.
+  // Add jitter, so that the TP ranks refresh their access times in varying order. Otherwise the
+  // same rank's blocks would always be the oldest, and be evicted first.
   const uint64_t most = room / kStaleShare - mix(chain.batch) % (room / kStaleShare / 2 + 1);
   return chain.keys.size() < kLongChainBlocks || now - chain.stamped_at >= ttl ||
          used_bytes() - chain.used_bytes >= most;

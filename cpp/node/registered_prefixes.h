@@ -8,9 +8,8 @@
 //   2. A later put passes that id to resume(), adds its new keys, and calls keep() again.
 //   3. If the node has forgotten the id, the client sends all the keys again.
 //
-// LRU must not evict the start of a prompt before its end. But marking every block as used on every
-// put is too slow, so only an occasional put does that. The other puts give their new blocks the
-// same access time as the earlier blocks.
+// LRU must not evict the start of a prompt before its end, so all its blocks share one access time.
+// Updating that time in every block is slow, so most puts just give their new blocks the old time.
 //
 // Threads: any. One call owns a prefix from resume() to keep(). The class reads no clock.
 // REQUIRES: callers hold none of the block table's locks.
@@ -49,8 +48,8 @@ class RegisteredPrefixes {
         pool_bytes_(pool_bytes) {}
 
   RegisteredPrefix begin(bool hands_over, Nanos now);
-  // Removes a prefix from the registry and returns it; the caller puts it back with keep().
-  // Refreshes the blocks' access times if that is due. Returns nullopt if the id is unknown.
+  // Takes a prefix out of the registry, and refreshes its access times if needed. Call keep() to
+  // put it back. Returns nullopt if the id is unknown.
   std::optional<RegisteredPrefix> resume(const Namespace& space, uint64_t id, bool hands_over,
                                          Nanos now);
   // Appends a block to the prefix. The block gets the same last-access time as the earlier blocks.
@@ -60,8 +59,8 @@ class RegisteredPrefixes {
   static void append(RegisteredPrefix& chain, const BlockKey& key, size_t depth, bool held);
   void keep(const Namespace& space, RegisteredPrefix chain, Nanos now);
 
-  // Records that some blocks were just accessed. Each access moves all other blocks closer to LRU
-  // eviction. So after enough accesses, long prompts must be marked as used again.
+  // Adds these blocks to the node's traffic count. After enough traffic, long prompts are marked as
+  // recently used again, so that LRU does not evict them.
   void note_touches(const Namespace& space, size_t blocks);
   void note_use(uint64_t bytes) { used_bytes_.fetch_add(bytes, std::memory_order_relaxed); }
 

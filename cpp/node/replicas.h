@@ -41,16 +41,15 @@ class Replicas {
   // ---- orders from the master, whose keys carry no namespace
   // Updates the access times of blocks whose replicas were accessed on other nodes.
   void refresh(std::span<const wire::UsedBlock> used, Nanos now);
-  // Removes blocks that other nodes have taken over while this node was being drained. Blocks that
-  // were pinned with `keep=True` stay, because their copies might not be pinned.
+  // Removes the blocks that this draining node has copied to other nodes. A block with a persistent
+  // pin stays here, because its copy might not be pinned.
   void remove_moved(std::span<const BlockKey> keys);
 
   // ---- the destination
   // Returns whether any namespace has a block with this key in DRAM.
   bool holds_in_memory(const BlockKey& key) const;
-  // The node remembers deleted keys, so that a late replica cannot bring a block back. If that list
-  // overflows, the node refuses replicas for a while, to be safe. Returns whether `key` is
-  // affected.
+  // Returns true if the node's list of deleted keys has recently overflowed. The node must then
+  // refuse the replica, which might bring back a deleted block.
   bool refuses(const BlockKey& key, Nanos now) const;
   // Allocates a slot for an incoming replica, and evicts other blocks if necessary.
   std::optional<Pool::Taken> reserve(const wire::CopiedBlock& block, Nanos now);

@@ -9,7 +9,7 @@ namespace {
 constexpr uint64_t kPullBytesMax = uint64_t{8} << 20;
 // Copies are split into many small transfers, so that client requests never wait long behind one.
 constexpr uint64_t kPullsPerSecond = 50;
-// Bandwidth that goes unused between copies can be spent later, up to this much time's worth.
+// The rate limiter saves up at most 20 ms of unused bandwidth for later copies.
 constexpr Nanos kRateCredit = 20 * kMillisecond;
 
 }  // namespace

@@ -17,8 +17,8 @@ namespace kvstore {
 
 class ReplicationState {
  public:
-  // A block becomes hot after kHotReads reads from one remote host, or kBusyReads reads from all
-  // remote hosts together, within one time window.
+  // Remote reads are counted per time window. A block is hot if one host reads it kHotReads times,
+  // or if the total reaches kBusyReads.
   static constexpr uint32_t kHotReads = 4, kBusyReads = 16;
 
   // Marks the node as a cluster member and sets its copy rate limit, where zero means unlimited.
@@ -44,22 +44,20 @@ class ReplicationState {
 
   // ---- draining
   struct Drain {
-    // A drain copies this node's blocks to other nodes. `number` is the id of the current drain, or
-    // zero if there is none.
+    // Identifies the current drain. Zero means that the node is not draining.
     uint32_t number = 0;
     Replicas::Scope scope = Replicas::Scope::kReplicated;
     wire::DrainProgress progress;
   };
   Drain drain() const;
   bool draining() const { return draining_.load(std::memory_order_relaxed); }
-  // Starts moving this node's blocks to other nodes. `scope` selects which blocks. If an earlier
-  // call selected more blocks, that larger selection still applies.
+  // Starts moving the blocks in `scope` to other nodes. A second call can widen the scope, but
+  // cannot narrow it.
   void begin_drain(Replicas::Scope scope);
   void cancel_drain();
   void note_drain(uint32_t number, const wire::DrainProgress& progress);
-  // Records which blocks of this draining node are now stored on other nodes. The master finds them
-  // by scanning this node's blocks. When a new scan starts, the previous scan's results are
-  // discarded.
+  // While this node drains, the master scans for blocks that have reached other nodes. This method
+  // collects the results, and keeps only those of the latest scan.
   void note_moved(uint64_t scan, std::span<const BlockKey> keys);
   // Returns and clears the list of blocks that this draining node has moved to other nodes. The
   // list is filled only when an operator asked for the drain.

@@ -38,8 +38,7 @@ class ReportRounds {
   void exchange_usage(Nanos until);
   // Returns how many times exchange_usage() has been called.
   uint64_t usage_requests() const { return usage_requests_.load(); }
-  // Returns true once every responsive master has acknowledged report number `round`. At least one
-  // acknowledgement is always required.
+  // Returns true once all responsive masters (at least one) have acknowledged the given report.
   bool done(uint64_t round) const;
   // Marks each master that has not acknowledged report number `round` as unresponsive. Puts do not
   // wait for such a master until it replies again. Returns whether any responsive master is left.

@@ -12,8 +12,8 @@ class Scrubber {
   Scrubber(Segment& segment, const Stripes& stripes, BlockTable& table)
       : segment_(segment), stripes_(stripes), table_(table) {}
   bool check(const Found& leased);  // Returns whether the block is intact, and drops it if not.
-  // Verifies the next blocks until either limit is reached. Scrubbing takes no leases, so it never
-  // delays eviction.
+  // Verifies the next blocks, up to the given limits. It takes no leases, so it never delays
+  // eviction.
   void scrub(uint64_t bytes_max, uint32_t blocks_max);
 
  private:

@@ -20,9 +20,8 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   batch->deadline = now + limits_.grant;
   batch->chain = request.chain;
   const uint64_t number = batch->put_at = blocks_.clock.next(now);
-  // LRU must not evict a prompt's earlier blocks before the new ones. A put therefore marks the
-  // earlier blocks as used, in order. For a long prompt that is too slow, so the new blocks are
-  // backdated to the same access time instead (registered_prefixes.h).
+  // LRU must not evict the start of a prompt first, so mark the earlier blocks as recently used.
+  // Long prompts use a faster method (registered_prefixes.h).
   std::optional<RegisteredPrefix> registered;
   const size_t left_out = request.has_long_prefix() ? request.skip - 1 : 0;
   const KeySpan keys = request.keys.subspan(left_out), prefix = keys.first(request.skip - left_out);
@@ -45,8 +44,7 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   if (lacks_room || blocks_.planned.on()) {
     const bool whole = registered && lacks_room;
     const KeySpan skipped = whole ? KeySpan(registered->keys) : prefix;
-    // The commit appends the put's new keys to this list of prefix keys (see begin_grace()).
-    // Reserve the space now, so that appending needs no allocation.
+    // Leave room for the put's new keys, so that the commit can append them without allocating.
     batch->skipped.reserve(skipped.size() + count);
     batch->skipped.assign(skipped.begin(), skipped.end());
     if (whole) batch->skipped_depth = registered->depths.front();
@@ -130,9 +128,8 @@ RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
   return chain;
 }
 
-// A client sends a long prompt's keys over several messages. If the node has forgotten the earlier
-// keys, it replies with `known` set to false. It keeps doing so until the client starts again from
-// the first key.
+// A long prompt's keys arrive in several messages. If the node has forgotten the earlier messages,
+// it replies `known = false` until the client starts over.
 wire::Chained Session::register_prefix(const wire::Chain& message, Nanos now) {
   auto chain = blocks_.chains.resume(space_, message.after, hands_over.load(), now);
   wire::Chained answer{chain ? !chain->has_lost : message.after == 0};
@@ -263,8 +260,7 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
       results[i] = blocks_.table.commit(std::move(block), Origin::kPut);
     } else {
       blocks_.table.abort(item.taken.slot);
-      // A block that was only partly written fails with kCancelled. Blocks from index `end` onwards
-      // fail with the status that the caller chose.
+      // A block before `end` gets here only if its write was incomplete.
       results[i] = i < end ? Status::kCancelled : otherwise;
     }
   }
@@ -364,8 +360,8 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
     }
     return true;
   });
-  // The `run` flag marks a prefix lookup, whose hits are counted elsewhere. A standalone node
-  // counts them in match(), and a cluster node counts them in server/requests.cc.
+  // Prefix lookups (`run`) are counted elsewhere: in match() for a standalone node, and in
+  // server/requests.cc for a cluster node.
   if (!run) {
     blocks_.table.counters().requested.fetch_add(keys.size() - skip - batch->deferred.size(),
                                                  std::memory_order_relaxed);
@@ -410,8 +406,8 @@ void Session::end_leases(LeaseBatch& batch, bool revoked) {
   batch.revoked = revoked;
   if (batch.kind == LeaseKind::kView) limits_.view_bytes.fetch_sub(batch.bytes);
   if (batch.needs_pages && limits_.num_needs != nullptr) limits_.num_needs->fetch_sub(1);
-  // `num_needs` is a reference count that keeps the pool's memory allocated if the node dies. A
-  // client may still be reading a revoked zero-copy view, so such a view keeps its reference.
+  // A client may still be reading a revoked zero-copy view. Keep its reference to the pool, so that
+  // the memory stays allocated even if the node dies.
   if (batch.kind == LeaseKind::kView && !revoked && limits_.num_needs != nullptr)
     limits_.num_needs->fetch_sub(1);
   for (const auto& item : batch.items) {
@@ -426,8 +422,7 @@ bool Session::make_view(LeaseBatch& batch, bool guess) {
   if (batch.ended) return false;
   if (batch.kind == LeaseKind::kView) return true;
   const uint64_t before = limits_.view_bytes.fetch_add(batch.bytes);
-  // A client may ask for zero-copy views in advance, before it needs them (`guess`). Such requests
-  // may use only half of the memory limit for views.
+  // Speculative requests (`guess`) may use only half of the memory allowed for zero-copy views.
   if (before + batch.bytes > limits_.view_bytes_max / (guess ? 2 : 1)) {
     limits_.view_bytes.fetch_sub(batch.bytes);
     return false;
@@ -441,8 +436,7 @@ bool Session::make_view(LeaseBatch& batch, bool guess) {
 Id Session::ticket(LeaseBatch& batch, const Id& name) {
   const std::lock_guard lock(mutex_);
   if (batch.ticket == Id{}) batch.ticket = name;
-  // A ticket is an id that lets another process read these blocks. Its lowest bit is set to show
-  // that it covers a single node. Tickets for several nodes clear that bit
+  // Make the id odd, because even ids are for leases that span several nodes
   // (client/cluster_reader.cc).
   if (batch.ticket == Id{}) batch.ticket = {limits_.random(), limits_.random() | 1};
   return batch.ticket;
@@ -460,8 +454,7 @@ std::shared_ptr<LeaseBatch> Session::find_ticket(const Id& ticket) {
 }
 
 std::shared_ptr<LeaseBatch> Session::adopt(Session& issuer, LeaseBatch& source, Nanos now) {
-  // This session takes its own leases on the blocks that `issuer` has leased. Register as a reader
-  // first, so that `issuer` cannot release the blocks meanwhile.
+  // Stop the other session from releasing the blocks while we take our own leases on them.
   if (!issuer.begin_read(source)) return nullptr;
   auto batch = std::make_shared<LeaseBatch>();
   batch->items = source.items;

@@ -2,11 +2,10 @@
 // *leases* (blocks held for reading) and its pins.
 //
 // Each put and each lookup has a random id, so a late commit or abort cannot affect another put. A
-// put keeps its slots until it commits or aborts. A timeout does not free the slots; it only counts
-// them as stuck.
+// put keeps its slots until it commits or aborts, even after a timeout.
 //
-// The node may revoke an expired lease, but never during a read. Leases for zero-copy views never
-// expire. If a leased block is removed and stored again, the lease covers only the old copy.
+// A lease covers one stored copy of a block, not its key. The node may revoke an expired lease, but
+// never during a read. Leases for zero-copy views never expire.
 //
 // Threads: any. Take the session's mutex before any lock of the block table. The class reads no
 // clock.
@@ -44,9 +43,8 @@ struct SessionLimits {
   // True while the node shuts down for a warm restart. The slots of shared-memory clients then stay
   // allocated, because those clients may still access them.
   std::atomic<bool> keeping_pool{false};
-  // `listed_until` is the time at which the node's cluster membership expires
-  // (member/membership_lease.h). After that, clients may overwrite a key without telling this node,
-  // so its copy may be stale.
+  // The node's cluster membership expires at this time (member/membership_lease.h). After that, the
+  // node may miss overwrites, so its blocks may be stale.
   std::atomic<Nanos> listed_until{kNever};
 };
 
@@ -76,14 +74,14 @@ class Session {
   wire::Chained register_prefix(const wire::Chain& message, Nanos now);
   // Returns the put with this attempt id, or null if it is unknown or is being ended.
   std::shared_ptr<GrantBatch> grants(const Id& attempt) const;
-  // Tries again to reserve slots for the blocks that did not fit. Returns whether any succeeded. If
-  // `unwritten` is set, eviction may discard blocks instead of waiting to write them to a busy SSD.
+  // Retries the blocks that got no slot, and returns whether any got one now. If `unwritten` is
+  // set, eviction may discard blocks rather than wait for a busy SSD.
   bool reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwritten = false);
   // Finishes a put: makes its first `end` blocks visible to readers, and frees the other slots.
   // Returns one status per block. Returns nullopt if the put is unknown or still being written.
   std::optional<std::vector<Status>> commit(const Id& id, size_t end, Status otherwise);
-  // Cancels a put and frees its slots. A request on another connection may still be reading
-  // GrantBatch::statuses, so abort() and commit() must leave that list unchanged.
+  // Cancels a put and frees its slots. Like commit(), it must not modify GrantBatch::statuses,
+  // which another request may still be reading.
   bool abort(const Id& id);
   // Call this before writing into a put's slots. If it returns true, the slots stay reserved until
   // end_write(), even if the put is aborted meanwhile. The put cannot be committed during the
@@ -92,8 +90,8 @@ class Session {
   // Ends a write. Returns true if this was the last write of an aborted put, whose slots are now
   // free.
   bool end_write(GrantBatch& batch);
-  // Stops accepting writes for a put. Returns the put, or null if the id is unknown. If a write is
-  // still running, `*written` is set to false and the put is aborted when that write ends.
+  // Closes a put to new writes and returns it, or null if the id is unknown. If a write is still
+  // running, `*written` is false and the put will be aborted.
   std::shared_ptr<GrantBatch> close(const Id& attempt, bool* written);
 
   // ---- get: lookup → read → release
@@ -121,12 +119,12 @@ class Session {
 
   // ---- pins, which end with the session unless they are persistent or have a deadline
   bool pin(const BlockKey& key, bool keep);
-  // Sets the client's id (wire::Apply::owner). Pins that have a deadline belong to this id, so the
-  // client can release them from any of its sessions.
+  // Sets the client id that owns this session's timed pins (wire::Apply::owner). Any session with
+  // the same id can release them.
   void set_pin_owner(uint64_t owner) { pin_owner_.store(owner ^ space_.seed); }
   bool pin_until(const BlockKey& key, Nanos deadline, bool soft);
-  // Releases one of this session's pins on the key. A block can also have a persistent pin, which
-  // belongs to no session. With `or_kept` set, a session that has no pin releases that one.
+  // Releases one of this session's pins on the block. If the session has none and `or_kept` is set,
+  // releases the block's persistent pin instead.
   bool unpin(const BlockKey& key, bool or_kept = true, bool* was_kept = nullptr);
   // Discards this session's pins on a block that the session has just removed.
   void forget_pins(const BlockKey& key);
@@ -154,9 +152,8 @@ class Session {
   // `maps_pool` is true if the client has mapped the node's shared memory. Set it before the
   // session is used.
   bool maps_pool = false;
-  // A client holds a file lock while it maps the node's memory, so a restarted node can tell that
-  // the mapping still exists (manifest.h). `mapping_lock` identifies that lock. Set it before the
-  // session is used.
+  // Identifies the file lock that the client holds while it maps the pool. A restarted node checks
+  // the lock to see if the client is still there (manifest.h). Set this before using the session.
   uint64_t mapping_lock = 0;
   // Returns every slot that the session has reserved or leased, with its length.
   std::vector<std::pair<SlotId, uint64_t>> slots() const;
@@ -164,8 +161,8 @@ class Session {
   uint64_t num_granted() const;  // Returns the number of slots reserved by unfinished puts.
   Nanos first_lapse() const;     // Returns the earliest expiry time of any lease, or kNever.
   uint64_t num_leased() const;
-  // Returns how many keys count against the session's lease limit. Hits and misses both count,
-  // until the client releases the lookup's leases.
+  // Returns the number of keys in all unreleased lookups, including misses. The session's lease
+  // limit applies to this number.
   uint64_t num_asked() const;
 
  private:
@@ -212,9 +209,8 @@ class Session {
   // `num_asked_` is the total number of keys in `leases_`. An empty lookup counts as one key.
   uint64_t num_asked_ = 0;
   std::unordered_map<BlockKey, Pins, HashKey> pins_;
-  // `timed_keys_` lists the keys that this session pinned with a deadline, even after the pins
-  // expire. Without this list, a late unpin would look like a request to release another client's
-  // persistent pin.
+  // Lists the keys that this session pinned with a deadline. Expired pins stay listed, so that a
+  // late unpin does not release another client's pin by mistake.
   std::unordered_set<BlockKey, HashKey> timed_keys_;
   size_t pins_max_ = kPinsKept;
   // True once the session has ended. Requests that are still running must then release their slots.

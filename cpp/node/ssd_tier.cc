@@ -8,8 +8,8 @@ constexpr Nanos kUpkeep = 1'000 * kMillisecond;
 // save() waits at least this long for its last writes, even past its deadline.
 constexpr Nanos kFinishTimeout = 1'000 * kMillisecond;
 constexpr Nanos kPackTimeout = 2'000 * kMillisecond;
-// A get may still be reading a block this long after the block's last access. Until then, the SSD
-// does not evict the block to enforce a quota.
+// A get may take this long. Blocks that were accessed more recently may still be in use, so they
+// are not evicted to enforce a quota.
 constexpr Nanos kLongGet = 5'000 * kMillisecond;
 // The SSD's journal records which tenant owns each namespace. The key of such an entry is this
 // character followed by the namespace's hash.
@@ -54,8 +54,8 @@ bool SsdTier::admits(uint64_t fingerprint, bool reused) {
   return disks_->on() && disks_->admits(fingerprint, reused);
 }
 
-// Reserves SSD space for a block. A tenant with a quota gets its own areas of the disk, so that
-// evicting its oldest blocks frees contiguous space.
+// Reserves SSD space for a block. Each tenant with a quota writes to its own disk regions. Evicting
+// that tenant's oldest blocks then frees contiguous space.
 Tier::Room SsdTier::reserve(uint64_t length, const Namespace& space, bool caller_waits) {
   const Tenant* const tenant = space.tenant.load();
   bool later = false;
@@ -275,10 +275,10 @@ void SsdTier::restore_pins() {
 }
 
 uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
-  // Some pins from the previous shutdown may not be restored yet, so restore them now. Restoring
-  // erases pins from the journal. If it ran later, it could erase the pins that we save below.
+  // Finish restoring the previous run's pins first. That step erases pins from the journal, so it
+  // must not run after we save new ones.
   restore_pins();
-  // Switch the SSD to LRU eviction, because the code below protects blocks by their access times.
+  // The code below assumes that the SSD evicts its oldest blocks first, so switch it to LRU.
   disks_->end_plans();
   // Pinned blocks get the current time as their access time, so that the SSD does not evict them to
   // make room for the other blocks being saved.

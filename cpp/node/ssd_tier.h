@@ -1,7 +1,6 @@
-// SsdTier stores blocks that are evicted from DRAM on SSDs. It evicts its own old blocks before
-// their space is needed. It also keeps blocks across a restart. The disk layout and I/O are in
-// disk/.
-// Threads: any. One background thread evicts, and monitors failed disks.
+// SsdTier takes the blocks that DRAM evicts and stores them on SSDs, where they survive a restart.
+// The disk layout and I/O are in disk/.
+// Threads: any. A background thread frees disk space in advance, and monitors failed disks.
 #pragma once
 
 #include <thread>
@@ -18,9 +17,8 @@ class SsdTier final : public Tier {
   explicit SsdTier(std::unique_ptr<Disks> disks) : disks_(std::move(disks)) {}
   ~SsdTier() override;
   Disks& disks() const { return *disks_; }
-  // At startup, the node rebuilds its list of SSD blocks from each disk's journal. Call
-  // begin_restore(), restore() and end_restore(), in that order. This first step takes the
-  // journals' headers, and returns which journals are valid.
+  // Starts rebuilding the list of SSD blocks from the disks' journals, and returns which journals
+  // are valid. Call restore() next, and then end_restore().
   std::vector<Disks::Restoring> begin_restore(
       Blocks& blocks, const std::vector<std::optional<JournalTable>>& heads);
   // Restores the blocks listed in one part of a disk's journal. The parts may be restored in any
@@ -29,9 +27,8 @@ class SsdTier final : public Tier {
   // Finishes the restore. Blocks that were pinned at shutdown are loaded into DRAM and pinned again
   // once their disk is online.
   void end_restore(Blocks& blocks, Promoter& promoter);
-  // Saves DRAM blocks to the SSD at shutdown, newest first, until the deadline. If DRAM survives
-  // the restart (`pool_is_kept`), only blocks with a persistent pin are saved. Returns the number
-  // of pinned blocks that will be lost.
+  // Saves DRAM blocks to the SSD at shutdown, newest first. A warm restart (`pool_is_kept`) saves
+  // only blocks with a persistent pin. Returns the number of pinned blocks that will be lost.
   uint64_t save(Blocks& blocks, bool pool_is_kept, Nanos deadline);
 
   void start(TierIndex& index, Callback wake_evictor, Callback room_freed) override;
