@@ -33,9 +33,8 @@ std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
   return found;
 }
 
-// A disk is divided into equal regions, and the region size has changed since the last run. This
-// function works out which new region each block falls into. No data moves on disk. `begin` is the
-// old region's byte offset, and `to_bytes` is the new size.
+// Reassigns the blocks of an old disk region after the region size has changed to `to_bytes`. No
+// data moves on disk. `begin` is the old region's byte offset.
 void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
                std::map<uint32_t, RegionTable>* cut) {
   for (RegionTable::Line& line : table.lines) {
@@ -55,8 +54,8 @@ void Regions::note_region(uint32_t number) {
   regions_[number].has_spared = false;
   if (table.lines.empty()) return note_absence(number);
   note_change(journal_key('r', number), table.encode(), false);
-  // The journal's 'x' entries say which block indexes were deleted. New blocks may reuse those
-  // indexes and would look deleted too, so erase the entries.
+  // Erase the region's deletion records ('x'). Otherwise a new block that reuses an old index would
+  // look deleted.
   note_change(journal_key('x', number), std::nullopt, false);
   journal_metadata(number, table);
 }
@@ -85,9 +84,10 @@ void Regions::note_absence(uint32_t number) {
     note_change(journal_key(letter, number), std::nullopt, true);
 }
 
-// Starts evicting blocks from a disk region. A restart must not bring the blocks back, so they are
-// first deleted from the journal. Once that change is durable, the caller gets the blocks from
-// leaving() and erases them. Finally, make_ready() frees their space.
+// Starts evicting blocks from a disk region. Eviction has three steps:
+// 1. This function deletes the blocks from the journal, so that a restart cannot bring them back.
+// 2. Once the journal is synced, leaving() returns the blocks for the caller to erase.
+// 3. make_ready() frees their space.
 void Regions::begin_leaving(uint32_t number) {
   Region& region = regions_[number];
   for (Place& place : region.places) {
@@ -169,8 +169,8 @@ void Regions::journaled(uint64_t number) {
     const std::lock_guard lock(mutex_);
     going = going_ > journaled_;
   }
-  // Restarting with an outdated journal would bring deleted blocks back. So after a deletion, save
-  // the journal's transaction number in the data file. Startup rejects any older journal.
+  // An outdated journal would bring deleted blocks back. Save the latest transaction number in the
+  // data file, so that a restart can reject such a journal.
   const int error = going ? file_->write_number(number) : 0;
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("the journal's transaction number cannot be written", error);

@@ -184,8 +184,7 @@ std::optional<uint32_t> ReuseOrder::choose(const Request& request) {
   return best_region(request);
 }
 
-// An earlier call may have marked blocks of an over-quota tenant for eviction. Returns a disk
-// region that still holds such blocks, so that they are evicted before any more are marked.
+// Returns a disk region where blocks of an over-quota tenant are already marked for eviction.
 std::optional<uint32_t> ReuseOrder::region_with_victims_over_quota(const Request& request) {
   unsigned tried = 0;
   for (const std::string* const space : request.over_quota) {
@@ -203,8 +202,8 @@ std::optional<uint32_t> ReuseOrder::region_with_victims_over_quota(const Request
   return std::nullopt;
 }
 
-// Marks blocks of over-quota tenants for eviction until some region has enough reclaimable space,
-// and returns that region.
+// Makes room in a disk region by marking over-quota tenants' blocks for eviction. Returns the
+// region.
 std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
   NextVictims victims(*this, request.plan, &request.over_quota);
   for (uint64_t bytes = 0; !victims.empty() && bytes < kVictimRegions * region_bytes_;) {

@@ -1,12 +1,11 @@
 // A disk is divided into equal pieces, called regions. ReuseOrder chooses which blocks to evict,
 // and which region receives new blocks next. The caller does the eviction.
 //
-// A disk region holds blocks of both active and finished conversations. Evicting all of them would
-// cost hits, because one missing block ends a prefix match. So victims are chosen block by block.
+// Victims are chosen individually, because a disk region mixes active and finished conversations.
+// Evicting a whole region would break the prefixes of the active ones.
 //
-// An SSD block is marked for eviction some time before it is dropped. It stays readable, and an
-// access unmarks it. Blocks are marked until 1/16 of the disk is marked or free. The eviction
-// policy picks them as it does in DRAM.
+// The eviction policy is the same as in DRAM, but it marks its victims in advance. It keeps 1/16 of
+// the disk either free or marked. A marked block stays readable, and an access removes the mark.
 //
 // New blocks go to the disk region where the most space is free or marked for eviction. Only that
 // region's marked blocks are evicted.
@@ -51,11 +50,11 @@ class ReuseOrder {
     const Spaces& over_quota;  // The blocks of these namespaces are evicted first.
     std::optional<PlanTerms> plan;
     uint64_t block_bytes = 0;  // `block_bytes` is the size of the block that needs disk space.
-    // `last_generation` counts how often a disk region was opened for writing. It serves as the
-    // clock for DiskRegion::protected_until, which briefly protects a region from eviction.
+    // `last_generation` is a logical clock, which ticks whenever a disk region is opened for
+    // writing.
     uint64_t last_generation = 0;
-    // A running get may still need the blocks that were accessed since this time. They are
-    // therefore not evicted to enforce a quota.
+    // Quota enforcement skips any block that was accessed since this time, because a get may still
+    // need it.
     Stamp in_use_since = UINT64_MAX;
   };
   std::optional<uint32_t> choose(const Request& request);
@@ -70,8 +69,8 @@ class ReuseOrder {
   std::string audit() const;
 
  private:
-  // An Aged represents one block in an LRU heap, which has the oldest block on top. Blocks with the
-  // same namespace and eviction hint share a heap. Blocks marked for eviction are in no heap.
+  // This struct is a block's entry in an LRU heap. A block leaves its heap when it is marked for
+  // eviction.
   struct Aged {
     Stamp stamp = 0;
     Block block;

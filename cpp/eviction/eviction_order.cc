@@ -22,9 +22,8 @@ void EvictionOrder::insert(const LockedStripe& stripe, uint32_t id, Stamp stamp,
 void EvictionOrder::touch(const LockedStripe& stripe, uint32_t id, Stamp stamp, bool used) {
   stripe->entry(id).flags |= Entry::kUsedAgain;
   if (stripe->entry(id).has(Entry::kParked)) {
-    // This block was taken off its eviction list while leased or pinned. Put it back, because that
-    // records the new access time. Otherwise the block would look older than the rest of its
-    // prompt, and be evicted too early.
+    // A leased or pinned block can be off its eviction list. Put it back to record this access, or
+    // it would be evicted before the rest of its prompt.
     unpark(stripe, id, stamp, used);
   } else {
     policies_[stripe].touch(id, stripe->entry(id).size_class, stamp, used);

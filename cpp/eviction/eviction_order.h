@@ -20,8 +20,7 @@ class EvictionOrder {
   // kClassified when the policy decides to keep it. kAwaited holds prefilled blocks that a decode
   // engine has yet to read (planned_order.h).
   static constexpr unsigned kUnclassified = 0, kClassified = 1, kAwaited = 2;
-  // A prefilled block is kept for up to a minute, so that the decode engine can fetch it. Returns
-  // the cutoff for this protection: the time one minute ago.
+  // Returns the time one minute ago. A prefilled block is kept that long for its decode engine.
   Stamp awaited_since() const;
 
   // ---- called by BlockTable
@@ -45,8 +44,7 @@ class EvictionOrder {
     uint32_t stripe = 0;
     unsigned list = 0;
   };
-  // Returns the next block to evict from a size class. It looks for a block that was last accessed
-  // before `limit`. If there is none, it returns a newer block.
+  // Returns the next block to evict from a size class, preferably one older than `limit`.
   Victim first_of(SizeClass size_class, Stamp limit = kNoStamp) const;
   Victim oldest_in(SizeClass size_class, unsigned list) const;
   bool has_blocks(SizeClass size_class) const {
@@ -88,8 +86,8 @@ class EvictionOrder {
   // `oldest_` holds the access time of the oldest block on each eviction list. Writers must hold
   // the lock that guards the list. Readers need no lock.
   const std::unique_ptr<std::atomic<Stamp>[]> oldest_;
-  // `occupied_` lets a search skip empty eviction lists. In each bitmask, bit i is set if the list
-  // has blocks in partition i of the block table.
+  // Each bitmask has one bit per partition of the block table. The bit is clear if the partition's
+  // eviction list is empty, so that searches can skip it.
   std::vector<std::atomic<uint64_t>> occupied_;
   static_assert(kStripes <= 64);
   alignas(64) std::atomic<int64_t> num_of_class_[kNumClasses + 1] = {};

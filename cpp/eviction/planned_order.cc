@@ -4,8 +4,8 @@
 namespace kvstore {
 namespace {
 
-// Eviction lists are sorted by access time, so inserting an old block is slow. When the adaptive
-// policy decides to keep a block older than 250 ms, the block is inserted as if just accessed.
+// Inserting an old block into a sorted eviction list is slow. So a block older than 250 ms is
+// inserted as if it had just been accessed.
 constexpr uint64_t kRecent = 250'000;
 
 }  // namespace
@@ -137,8 +137,8 @@ void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
   }
 }
 
-// Updates whether a block is in the evict-first queue. A put keeps its blocks out of that queue for
-// a short time, so call this when that time begins or ends.
+// A put briefly suspends a block's "evict first" hint. Call this when the suspension begins or
+// ends, to update the eviction queue.
 void PlannedOrder::reclassify(const LockedStripe& stripe, uint32_t id) {
   set_evict_first(stripe, id, false);
   try {

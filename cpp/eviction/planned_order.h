@@ -8,12 +8,11 @@
 // A block with the "retain" hint stays for as long as the adaptive policy tracks it, however old
 // the block gets.
 //
-// Blocks with the "evict first" hint are evicted when space is needed. Only blocks past their
-// maximum age go before them. Reading a block cancels the hint.
+// When space is needed, the node evicts blocks past their maximum age, and then those with the
+// "evict first" hint. Reading a block cancels that hint.
 //
-// A client must be able to read what it has just put. An "evict first" hint is therefore deferred
-// for a short grace period after the put (policy/grace.h). Meanwhile the block does not count as
-// spare space.
+// A client must be able to read what it has just put. So for a short grace period after a put, the
+// block's "evict first" hint has no effect (policy/grace.h).
 //
 // A block that a prefill engine stores for a decode engine is called *awaited*. It is protected
 // from eviction for up to a minute. Its first read ends the protection.
@@ -57,24 +56,25 @@ class PlannedOrder {
   void exempt(const LockedStripe& stripe, uint32_t id, Exemption exemption);
   void erase(const LockedStripe& stripe, uint32_t id);
   void read(const LockedStripe& stripe, uint32_t id);
-  // A put calls this so that its block is not evicted right away. Any evict-first hint for the
-  // block is suspended for a short grace period (policy/grace.h).
+  // Briefly suspends the "evict first" hint of a block that was just put (policy/grace.h).
   void protect(const LockedStripe& stripe, uint32_t id);
-  // A put briefly protects its prompt's cached prefix from eviction, but only the first
-  // prefix_bytes_max_ bytes. Returns whether this block lies within those bytes.
+  // Returns whether the block starts within the first prefix_bytes_max_ bytes of its prompt. A put
+  // protects only that much of the prefix from eviction.
   bool shares_grace(Stamp stamp, uint64_t length) const {
     return static_cast<uint16_t>(~stamp) * length < prefix_bytes_max_;
   }
   void protect_prefix(const LockedStripe& stripe, uint32_t id);
 
-  // Call this when a put commits, to protect its blocks from eviction for a short time. `chain`
-  // lists `num_prefix` keys of the prompt's prefix, followed by the keys that were put.
-  // REQUIRES: callers of end_put(), hand_over() and renew() hold no lock of the block table.
+  // Briefly protects the blocks of a committed put from eviction. In `chain`, the first
+  // `num_prefix` keys are the prompt's prefix, and the rest are the new blocks.
+  // REQUIRES: the caller holds no lock of the block table.
   void end_put(KeySpan chain, size_t num_prefix, const Namespace& space, uint64_t bytes);
   // Protects a prefill engine's blocks from eviction until a decode engine reads them.
+  // REQUIRES: the caller holds no lock of the block table.
   void hand_over(KeySpan keys, const Namespace& space);
   // Stores a new eviction plan's expiry time and its limits on block age. The caller applies the
   // per-block hints separately, with classify().
+  // REQUIRES: the caller holds no lock of the block table.
   PlanTerms renew(const wire::EvictionPlan& plan, Nanos now);
 
   // ---- eviction hints
@@ -82,8 +82,8 @@ class PlannedOrder {
   // Retaining a block may also advance its last-access time to `now`.
   void classify(const LockedStripe& stripe, uint32_t id, bool retain, Stamp now);
   EvictionClass eviction_class(const LockedStripe& stripe, uint32_t id) const;
-  // Returns whether the node follows the adaptive policy's eviction hints. A standalone node skips
-  // the check for expired hints, because its next request will renew them anyway.
+  // Returns whether the adaptive policy's eviction hints are in effect. On a standalone node, even
+  // expired hints apply, because the next request will renew them.
   bool is_followed(Nanos now) const { return is_active(clock_.timed() ? BatchClock::at(now) : 0); }
   int64_t gain_ppm() const { return gain_ppm_.load(std::memory_order_relaxed); }
 
@@ -91,8 +91,7 @@ class PlannedOrder {
   bool is_active(uint64_t batch) const { return batch < until_.load(std::memory_order_relaxed); }
   // Returns whether the eviction plan is active and would choose a different victim than LRU.
   bool decides() const;
-  // The adaptive policy sets a maximum age for blocks. Returns the last-access time of the oldest
-  // block beyond that age, or kNoStamp if there is none.
+  // Returns the last-access time of the oldest block that is past its maximum age, or kNoStamp.
   Stamp oldest_overdue() const { return overdue().victim.stamp; }
   Stamp horizon() const { return overdue_before_[kUnclassified].load(std::memory_order_relaxed); }
   uint64_t evict_first_bytes() const { return evict_first_bytes_.load(std::memory_order_relaxed); }
@@ -116,8 +115,8 @@ class PlannedOrder {
     Exemption exemption : 2 = Exemption::kNone;
     bool evict_first : 1 = false;
     bool deferred : 1 = false;
-    // `in_grace` is true while this entry's id is in grace_, the list of recently put blocks. The
-    // flag stays set even if another block reuses the id.
+    // grace_ lists the ids of recently put blocks. This flag is set while the id is on that list,
+    // even if the id now belongs to another block.
     bool in_grace : 1 = false;
     // Identifies the put that protects this block from eviction. Only the low bits of the put's
     // sequence number are stored.

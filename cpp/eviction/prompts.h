@@ -13,9 +13,7 @@
 
 namespace kvstore {
 
-// A hybrid model has several KV cache groups, but the adaptive policy expects one key list per
-// prompt. This function merges the groups' keys. The first group's last block goes at the end,
-// because engines always save that block.
+// Merges the keys of all KV cache groups, because the adaptive policy expects one list per prompt.
 // REQUIRES: fits_message(chain, groups).
 wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const wire::Group> groups,
                               uint16_t rank);

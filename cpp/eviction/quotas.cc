@@ -10,9 +10,8 @@ constexpr double kLittle = 1.0 / 16;
 // ignored.
 constexpr uint64_t kBeyondBatches = 50'000;
 constexpr double kRounding = 1e-9;  // This tolerance lets a tenant use exactly 100% of its quota.
-// A node advertises the memory of over-quota tenants as available, which attracts puts. If that
-// space is small, the new blocks soon evict each other. So a tenant's memory is advertised only if
-// it is at least 1/8 of the node's DRAM.
+// An over-quota tenant's memory is advertised as available only if it is at least 1/8 of the node's
+// DRAM. In a smaller space, new blocks would soon evict each other.
 constexpr uint64_t kExcessShare = 8;
 
 uint64_t counted(int64_t count) { return static_cast<uint64_t>(std::max<int64_t>(0, count)); }
@@ -68,8 +67,8 @@ std::vector<wire::NamespaceUsage> Quotas::usage() {
     if (Tenant* const tenant = space->tenant.load())
       on_ssd[tenant] += static_cast<int64_t>(use.ssd);
   }
-  // A tenant's SSD counter misses blocks that were stored before the node knew their tenant.
-  // Correct the counter with the sum over the tenant's namespaces.
+  // A block may reach the SSD before the node knows its tenant, and then goes uncounted. So reset
+  // each tenant's SSD usage to the total of its namespaces.
   for (const auto& [tenant, bytes] : on_ssd) tenant->ssd.add(bytes - tenant->ssd.bytes());
   return all;
 }
@@ -85,8 +84,8 @@ void Quotas::set(std::span<const wire::Quota> quotas, const UsageByTenant& repor
     const wire::Use here = at == reported.end() ? wire::Use{} : at->second;
     tenant.dram.set_quota(quota.most.dram, quota.used.dram, here.dram, scale);
     tenant.ssd.set_quota(quota.most.ssd, quota.used.ssd, here.ssd, scale);
-    // For DRAM and SSD, we assume that usage grows on the other nodes as it does here. Do not
-    // assume that for pins, because an overestimate would refuse pins that are within the quota.
+    // Do not extrapolate this node's new pins to the whole cluster. An overestimate would refuse
+    // pins that are within the quota.
     tenant.pinned.set_quota(quota.most.pinned, quota.used.pinned, here.pinned, 1);
   };
   std::vector<Tenant*> now;
@@ -176,9 +175,8 @@ double Quotas::fill() const {
   return static_cast<double>(counted(payload_bytes_)) / static_cast<double>(pool_bytes_);
 }
 
-// Padding and free slots take up some DRAM, so a node could fill up before any tenant reaches its
-// quota. A tenant therefore counts as over quota a little early. Returns that threshold, for
-// example 0.9 for 90% of the quota.
+// Returns the fraction of a quota at which enforcement starts, such as 0.9. Padding and free slots
+// waste some DRAM, so a node could fill up before any tenant reaches 100%.
 double Quotas::share_max() const { return std::max(fill(), kFillMin); }
 
 std::vector<Tenant*> Quotas::over_quota() const {
@@ -198,8 +196,8 @@ std::vector<Tenant*> Quotas::over_quota() const {
   return sorted;
 }
 
-// Returns true if the put should go to another node. This node is filled by tenants that are within
-// their quotas, while other nodes have more room for them.
+// Returns true if the tenant should write to another node. That is the case when tenants with
+// quotas fill this node but not the cluster, and none of them is over quota.
 bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
   std::unique_lock lock(mutex_);
   int64_t here = 0;
@@ -212,8 +210,8 @@ bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
          over_quota().empty();
 }
 
-// A tenant that is over its quota must not evict other tenants' blocks. The same rule applies when
-// other nodes have more room for the tenant. A put that finds no space here tries the next node.
+// A tenant must not evict other tenants' blocks if it is over quota, or if other nodes have more
+// room for it.
 Quotas::MayEvict Quotas::may_evict(Tenant& tenant, uint64_t batch) const {
   if (tenant.dram.share() >= share_max()) tenant.beyond_until.store(batch + kBeyondBatches);
   if (batch < tenant.beyond_until.load()) return MayEvict::kOwnBlocks;

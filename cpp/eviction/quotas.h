@@ -2,9 +2,10 @@
 // cluster-wide quota. It decides whose blocks to evict and which pins to refuse, but evicts nothing
 // itself.
 //
-// The master's usage totals are about 100 ms old, so a fast writer could overshoot its quota. Each
-// node therefore extrapolates. For example, with 4 equal nodes, 1 GB of new local data counts as
-// 4 GB in the cluster.
+// The master's usage totals lag by about 100 ms, so a fast writer could overshoot its quota. To
+// compensate, each node assumes that the others fill as fast as it does. With 4 equal nodes, 1 GB
+// of new data here counts as 4 GB.
+//
 // Threads: any. No other lock is taken while a mutex of this file is held.
 #pragma once
 
@@ -26,9 +27,9 @@ class Account {
            per_byte_.load(std::memory_order_relaxed) * static_cast<double>(bytes());
   }
   bool has_quota() const { return per_byte_.load(std::memory_order_relaxed) > 0; }
-  // Sets the tenant's cluster-wide quota to `most` bytes. At the last report, the tenant had `used`
-  // bytes in the cluster, including `here` bytes on this node. Each byte that this node adds
-  // afterwards counts as `scale` bytes in the cluster.
+  // Sets the cluster-wide quota to `most` bytes. `used` and `here` are the last reported usage of
+  // the cluster and of this node. The cluster's current usage is then estimated as
+  // used + scale * (bytes() - here).
   void set_quota(uint64_t most, uint64_t used, uint64_t here, double scale);
 
  private:
@@ -41,9 +42,8 @@ class Tenant {
   explicit Tenant(std::string its_name) : name(std::move(its_name)) {}
   const std::string name;
   Account dram, ssd, pinned;
-  // Blocks with the same `ssd_stream` number are stored together on the SSD. Each tenant with an
-  // SSD quota gets its own number, and all other tenants use 0. A disk supports at most 16 streams,
-  // so several tenants may have to share one.
+  // A disk has up to 16 write streams, which keep tenants' blocks apart. Each tenant with an SSD
+  // quota gets its own stream if there are enough. All other tenants use stream 0.
   std::atomic<uint32_t> ssd_stream{0};
   // The tenant counts as over quota until this BatchClock time, even if its usage dips. Usage dips
   // briefly whenever a put has evicted old blocks but not yet committed the new ones.
@@ -82,9 +82,8 @@ class Quotas {
   void remove(const LockedStripe& stripe, uint32_t id);
   // Adds the block to its tenant's eviction candidates, unless it is already among them.
   void list(const LockedStripe& stripe, uint32_t id);
-  // Charges a new pin to the block's tenant. Returns false if the tenant would have too many pinned
-  // bytes. `moved` means that the pin already existed, on another node or before a restart. Such a
-  // pin skips the cluster-wide quota check.
+  // Charges a pin to the block's tenant, or returns false if that would exceed a limit. Set `moved`
+  // when migrating or restoring an existing pin, to skip the cluster-wide quota check.
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
   void count_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, int change);
   uint64_t num_pinned() const { return num_pinned_.load(std::memory_order_relaxed); }
@@ -103,15 +102,14 @@ class Quotas {
   uint64_t excess_bytes() const;
   // Returns the last-access time of the next block to evict from an over-quota tenant, or kNoStamp.
   Stamp oldest_in_excess() const;
-  // Returns whether a tenant that fills a sizeable part of this node is near or over its quota.
+  // Returns whether any of this node's large tenants is near or over its quota.
   bool binds() const;
   Tenant& tenant_of(const LockedStripe& stripe, uint32_t id);
 
  private:
   struct Owner {
     Tenant* tenant = nullptr;
-    // `listed` is the access time under which the block is filed in its tenant's LRU set (by_age_).
-    // It is kNoStamp while the block is not in that set.
+    // `listed` is the block's sort key in Tenant::by_age_, or kNoStamp if it is not in that set.
     Stamp listed = kNoStamp;
   };
   Tenant& named(const std::string& name);

@@ -3,8 +3,8 @@
 namespace kvstore {
 namespace {
 
-// One size class takes memory from another when the other's oldest block is over twice as old as
-// its own. Without this margin, the two would pass memory back and forth forever.
+// Size class A takes memory from size class B when B's oldest block is over twice as old as A's.
+// Without this margin, the two would pass memory back and forth forever.
 constexpr uint64_t kStealAgeRatio = 2;
 
 }  // namespace

@@ -19,8 +19,8 @@ class Victims {
         quotas_(quotas),
         planned_(planned) {}
 
-  // A Query restricts the search for a victim to one tenant or one size class. If both are left
-  // unset, only the adaptive policy can supply a victim.
+  // A Query says which blocks may be evicted. Without the adaptive policy, it finds a block only if
+  // `tenant` or `size_class` is set.
   struct Query {
     // The victim's last access must be before `limit`. A block marked evict-first may be newer.
     Stamp limit = kNoStamp;
@@ -67,14 +67,14 @@ class Victims {
     return order_.frame(frame).busy.load(std::memory_order_relaxed) > 0;
   }
   using AgedFrame = std::pair<Stamp, uint32_t>;
-  // Size class `own` needs more memory. Returns the least recently used 2 MiB frame that it can
-  // take from another size class. `passed` lists the frames that the caller has already tried.
+  // Returns the least recently used 2 MiB memory frame that can be reassigned to the size class
+  // `own`. The frames in `passed` are skipped.
   std::optional<AgedFrame> oldest_frame(SizeClass own, Stamp limit,
                                         std::span<const uint32_t> passed);
   uint64_t num_frame_scans() const { return num_frame_scans_.load(); }
 
-  // Returns the last-access time of the next block to be evicted. This shows how long blocks
-  // survive on this node. Under the adaptive policy, it returns an estimate for plain LRU instead.
+  // Estimates the last-access time of the block that LRU would evict next. This shows how long
+  // blocks survive on this node.
   Stamp next_stamp(uint64_t batch) const;
 
  private:
@@ -93,7 +93,7 @@ class Victims {
   struct OldFrames {
     // `noted` lists the least recently used memory frames that the scan found, oldest last.
     std::vector<AgedFrame> noted;
-    // A recent search found nothing to evict that was older than `none_before`.
+    // A recent search found that every evictable memory frame had been used since this time.
     Stamp none_before = 0;
     // After a search finds nothing to evict, the next `skips` calls may give up without searching.
     // Then the search runs again, because leases and pins may have ended.

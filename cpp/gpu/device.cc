@@ -84,8 +84,8 @@ bool read_settings(GpuPaths* paths, std::string* error) {
 
 }  // namespace
 
-// Returns the number of checksum threads per GPU: that GPU's share of the cgroup's CPU quota, minus
-// one CPU for the inference engine. Exceeding the quota would get the engine throttled.
+// Too many checksum threads would exceed the cgroup's CPU quota, and get the engine throttled. So
+// divide the quota among the GPUs, and leave one CPU per GPU for the engine.
 unsigned checking_threads(const HostLimits& host, unsigned gpus) {
   const unsigned share = std::max(host.cpu_quota() / std::max(gpus, 1U), 2U) - 1;
   return std::min({share, host.cpus(), kCheckers});

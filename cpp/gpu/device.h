@@ -157,8 +157,8 @@ class Device {
   bool prepare(std::string* error) const;
   bool prepared() const { return prepared_.load(); }
   const GpuPaths& paths() const { return paths_; }  // REQUIRES: prepare() has succeeded.
-  // Describes for the user how this GPU copies blocks. `direct` is the text to return if the GPU
-  // uses the fast copy kernel. Otherwise the result says why the CPU has to copy the blocks.
+  // Returns the string `direct` if this GPU copies blocks directly. Otherwise it returns a message
+  // that says why the GPU cannot.
   std::string describe(const std::string& direct) const;
 
   std::string bus_id() const;  // Returns the PCI address in sysfs format, or "" on failure.

@@ -120,11 +120,11 @@ void WholeGet::begin_steps(const Endpoint& node, const Touch& touch, size_t num_
   if (is_new && num_asked < keys_.size()) at->second(keys_, limits);
 }
 
-// A prompt's first blocks are the most useful, but they were read first, so LRU would evict them
-// first. Touching all the blocks in one call makes the node evict from the prompt's end instead.
-// The timeout is short, because the data has already been read.
+// A get reads a prompt from the start, so LRU would evict the start first. But those blocks are the
+// most useful. Touching the whole prompt in one call makes the node evict from the end instead.
 void WholeGet::end(const CallLimits& limits) {
   for (const auto& [node, touch] : nodes_) {
+    // The data has already been read, so wait only briefly.
     CallLimits brief = limits.for_chunk();
     brief.deadline = std::min(brief.deadline, monotonic_now() + kLastTouchTimeout);
     if (early_end(brief) == Status::kOk) touch(keys_, brief);

@@ -1,9 +1,8 @@
 // A stepped get reads blocks from a node's SSD tier a few at a time. It can therefore read more
 // than the node's DRAM holds, and it overlaps copying with disk reads.
 //
-// The first request of a get asks for all the blocks. If many of them are on SSD, the node returns
-// only those in DRAM, and marks the rest as recently used. The node also skips an SSD block when it
-// has no free DRAM for it.
+// A get first asks for all its blocks. The node returns those in DRAM. It also loads those on SSD,
+// if they are few and DRAM has room. If they are many, it only marks them as recently used.
 //
 // A few threads then request the remaining SSD blocks in order, a few MiB at a time. While one
 // thread copies, the disks read for the others. Each thread releases its leases before its next
@@ -19,13 +18,12 @@
 
 namespace kvstore {
 
-// kDeferred means that the node has the block on SSD but has not loaded it, so the client must ask
-// again. Only requests that set CallLimits::ssd_bytes_max can receive this status.
+// kDeferred tells the client to ask again, because the block is still on SSD. A node returns it
+// only if the request sets CallLimits::ssd_bytes_max.
 inline constexpr Status kDeferred = Status::kOutOfSpace;
 
-// A large get from SSD takes several requests, and the early ones could evict blocks that the later
-// ones need. WholeGet therefore marks all the blocks as recently used at the start. When the get is
-// done, end() restores their eviction order.
+// A large get from SSD could evict blocks that it has yet to read. To prevent that, WholeGet first
+// marks all of the get's blocks as recently used.
 class WholeGet {
  public:
   using Touch = std::function<void(KeySpan, const CallLimits&)>;

@@ -10,8 +10,8 @@
 namespace kvstore {
 namespace {
 
-// A put or get of GPU blocks is split into requests of at most this size. A long request does not
-// look stalled, because each GPU copy within it restarts the idle timeout.
+// One request moves at most this many bytes to or from the GPU. The size can be large, because the
+// idle timeout restarts after every GPU copy.
 constexpr uint64_t kGpuChunkBytes = uint64_t{1} << 30;
 // A load copies this much to the GPU at a time. The size is large, because the link to the GPU is
 // idle between copies.
@@ -39,7 +39,7 @@ void add_spans(GpuSlots slots, std::span<const Extent> extents, uint64_t length,
     const uint64_t rest = std::clamp(byte % range.stride, range.first, range.first + range.bytes);
     return std::min(range.size(length), byte / range.stride * range.bytes + rest - range.first);
   };
-  uint64_t start = 0;  // `start` is the number of the block's bytes that the loop has passed.
+  uint64_t start = 0;  // `start` is the current offset within the block.
   for (const Extent& extent : extents) {
     for (uint64_t offset = extent.offset, end = offset + extent.bytes; offset < end;) {
       const uint64_t bytes = std::min(end - offset, kFrameBytes - offset % kFrameBytes);

@@ -1,9 +1,10 @@
 // These functions copy blocks directly between GPU memory and a node's memory, without a CPU copy.
 // copy_blocks.h has the equivalent functions for blocks in host memory.
 //
-// The CPU computes checksums while the GPU copies. In a load, both read the same batch of blocks.
-// In a save, the CPU works one batch behind the GPU. If the node's memory is not page-locked, the
-// bytes go through staging buffers instead.
+// The CPU computes checksums while the GPU copies. A load checksums the batch that is being copied,
+// and a save checksums the previous batch.
+//
+// If the node's memory is not page-locked, the bytes go through staging buffers.
 //
 // Each function waits for its GPU copies to finish, so the caller may then release its lease.
 // Threads: any thread may call these functions.
@@ -30,15 +31,15 @@ struct GpuSlots {
   bool on_gpu = false;
 };
 
-// Copies blocks from the GPU into the space reserved for them, and records their checksums. The
-// source bytes start at offset `at` of each GPU block.
-// REQUIRES: `at` is zero on a GPU that cannot run the gather/scatter kernel.
+// Copies blocks from the GPU into their reserved space, and records their checksums. `at` is the
+// starting offset in each GPU block. A nonzero offset requires the gather/scatter kernel.
 Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                       const Memories& blocks, ByteRange range, const CallLimits& limits,
                       uint64_t at = 0);
-// Copies leased blocks to the GPU, and verifies their checksums. The bytes go to offset `at` of
-// each GPU block. A `range` with a stride need not be aligned to checksum boundaries.
-// REQUIRES: `at` is zero on a GPU that cannot run the gather/scatter kernel.
+// Copies leased blocks to the GPU, and verifies their checksums. `at` is the starting offset in
+// each GPU block. A nonzero offset requires the gather/scatter kernel.
+//
+// If `range` has a stride, it need not be aligned to checksum boundaries.
 GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases, size_t first,
                        const Memories& blocks, ByteRange range, const CallLimits& limits,
                        uint64_t at = 0);

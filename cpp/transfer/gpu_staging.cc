@@ -9,10 +9,10 @@
 namespace kvstore {
 namespace {
 
-// GPU blocks pass through a host buffer in chunks of 8 to 32 MiB. Large chunks need fewer GPU
-// copies, and keep all of a client's connections busy (four by default). But each chunk must finish
-// within the idle timeout, so a call with a short timeout uses the smallest size.
+// Each chunk of a GPU transfer must finish within the idle timeout. If that timeout is short, the
+// transfer uses this small chunk size.
 constexpr uint64_t kStagedBytesMin = uint64_t{8} << 20;
+// Large chunks need fewer GPU copies, and keep all of a client's connections busy.
 constexpr uint64_t kStagedBytesMax = uint64_t{32} << 20;
 constexpr Nanos kLongIdleTimeout = 4'000 * kMillisecond;
 
@@ -101,8 +101,7 @@ class Staging {
   std::optional<StagedChunk> ahead_;
 };
 
-// Returns which of a put's blocks are already stored and need not be copied off the GPU. Like a
-// put, it marks those blocks as recently used.
+// Returns which of a put's blocks are already stored, and marks them as recently used.
 std::vector<bool> find_held(Transport& transport, const PutRequest& request) {
   const KeySpan keys = request.keys.subspan(request.skip);
   std::vector<bool> none(keys.size());
@@ -143,8 +142,8 @@ PutOutcome put_staged(Transport& transport, const PutRequest& request, const Mem
                       const CallLimits& limits) {
   const std::vector<bool> held = find_held(transport, request);
   Staging staging(blocks, limits);
-  // Blocks that are already stored need no copy from the GPU. Put them in separate chunks, which
-  // can then be skipped entirely.
+  // Keep new blocks and already stored blocks in separate chunks. Only the new ones need to be
+  // copied from the GPU.
   const auto end_of = [&](size_t first) {
     const size_t most = held[first] ? held.size() : staging.end_of(first);
     size_t end = first + 1;

@@ -17,9 +17,11 @@
 
 namespace kvstore {
 
-// Loads blocks onto the GPU in two steps. First, `fetch` reads them into a host buffer. The bytes
-// are then copied to offset `at` of each GPU block. A failed fetch leaves its GPU block untouched.
-// REQUIRES: `at` is zero on a GPU that cannot run the gather/scatter kernel.
+// Fetches blocks into a host buffer, and then copies them to the GPU. A failed fetch leaves its GPU
+// block untouched.
+//
+// `at` is the starting offset in each GPU block. A nonzero offset requires the gather/scatter
+// kernel.
 GetOutcome fill_staged(const Memories& blocks, const CallLimits& limits, const Fetch& fetch,
                        uint64_t at = 0);
 

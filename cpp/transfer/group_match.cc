@@ -20,8 +20,8 @@ struct GuessedBlock {
   size_t block;
 };
 
-// Returns the candidate blocks that are stored. If the `first` flag is set, only tensor-parallel
-// rank 0 is checked. Otherwise all the other ranks are checked.
+// Returns the blocks in `left` that are stored. It checks tensor-parallel rank 0 if `first` is
+// true, and ranks 1 and up otherwise.
 std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBlock> left,
                                       bool first) {
   const auto ranks_of = [&](const GuessedBlock& one) {
@@ -136,8 +136,8 @@ wire::GroupsMatched match_groups_by_keys(KeyCalls& store, const wire::MatchGroup
                         bool is_prefix) {
     const auto guess = [&](size_t from, size_t end) {
       for (const uint16_t size : group.sizes) {
-        // To save lookups, skip a tensor-parallel size that had no hits in the first KV group. The
-        // size at the front of the list is always tried.
+        // To save lookups, try an alternative tensor-parallel size only if it had hits in the first
+        // KV group.
         if (found && size != group.sizes.front() && !found->contains(size)) continue;
         guesses.push_back(
             {keys_of_group(question.keys, group, {0, size}, first + from, first + end), size,

@@ -20,9 +20,8 @@ std::vector<BlockKey> keys_of_group(KeySpan chain, const wire::Group& group, Sha
 // at the first miss.
 using FindWriters =
     std::function<void(const wire::Group&, size_t first, std::span<uint16_t>, bool is_prefix)>;
-// Looks up each KV group's blocks by calling `find`. The first group's hits decide which blocks the
-// other groups need, so `find` must answer for the first group at once. It may fill in the other
-// results later, in one batch.
+// Calls `find` to look up each KV group's blocks. The first lookup must be synchronous, because the
+// others depend on its result. `find` may defer the others and run them in one batch.
 std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,
                                              std::span<const wire::Group> groups, bool counted,
                                              bool gaps, const FindWriters& find);

@@ -28,16 +28,15 @@ class ReadCounts {
   void matched(Keys keys, size_t hits);
   // Reports a lookup that the server has not counted. Every status except kMiss is a hit.
   //
-  // Set `chain` for a prefix lookup, where every key after the first miss is also a miss. Set
-  // `were_read` if the lookup also read the blocks, so that no later read is expected.
+  // If `chain` is set, every key after the first miss also counts as a miss. Set `were_read` if the
+  // client has already read the blocks.
   void looked_up(Keys keys, Statuses statuses, bool chain, bool were_read);
 
-  // Counts the blocks that an earlier lookup found, but that this get failed to read. If the client
-  // retries the get without a new lookup, the failure is not counted again.
+  // Counts the cache hits that a get failed to read. Each hit counts at most once, even if
+  // the get is retried.
   void read(Keys keys, Statuses statuses);
-  // A block can disappear between a lookup and the client's attempt to lease it. This call counts
-  // such blocks. It returns true for each hit that did get a lease; read_leased() needs those
-  // flags.
+  // Counts the cache hits that disappeared before the client could lease them. Pass the result to
+  // read_leased().
   std::vector<bool> leased(Keys keys, const std::vector<bool>& is_leased);
   // Counts failed reads of leased blocks. A block that is read in several calls counts at most
   // once.
@@ -45,11 +44,11 @@ class ReadCounts {
   void add_unread(Unread cause, uint64_t blocks);
 
  private:
-  // The hash table `awaited_` remembers the keys that lookups have found but the client has not yet
-  // read. Each entry has a 24-bit hash and an 8-bit count of expected reads. A collision or race
-  // can lose an entry, which at worst leaves a failed read uncounted.
+  // A hash table, `awaited_`, tracks the cache hits that the client has yet to read. A collision
+  // or race can lose an entry, which only affects statistics.
   static constexpr unsigned kIndexBits = 17;
   static constexpr uint32_t kTimesMax = 255;
+  // An Entry packs a key's 24-bit hash and an 8-bit count of expected reads into one word.
   struct Entry {
     std::atomic<uint32_t>& word;
     uint32_t tag, times;
@@ -62,7 +61,7 @@ class ReadCounts {
 
   KeyCalls& store_;
   std::once_flag making_;
-  // The table is allocated at the first hit, since a client without hits does not need it.
+  // `made_` is true once `awaited_` is allocated, which happens at the first cache hit.
   std::atomic<bool> made_{false};
   std::vector<std::atomic<uint32_t>> awaited_;
 };

@@ -156,8 +156,7 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
     const CallLimits own = left.for_chunk();
     PutOutcome done = put_chunk(chunk, first, end, own);
     Status rest = done.statuses.back();
-    // Stop if this put's previous chunk has already been evicted, which shows that the prompt does
-    // not fit into the pool.
+    // If the previous chunk has already been evicted, the prompt does not fit into the pool.
     if (request.chain && first > 0 && !done.parent_held && rest <= Status::kExists)
       rest = Status::kOutOfSpace;
     append(std::move(done), &all);
@@ -165,8 +164,8 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
     if (rest <= Status::kMiss) limits.note_progress();
     if (rest == Status::kOutOfSpace && !request.chain) {
       left.deadline = limits.for_chunk().for_copy().deadline;
-      // The node is full, but these blocks do not form a prefix, so each is useful alone. Try the
-      // remaining ones without waiting for space.
+      // These blocks are independent, so one failure does not make the rest useless. Try the rest,
+      // but do not wait for space again.
       left.waits = false;
       continue;
     }

@@ -11,7 +11,9 @@
 // Threads: any thread may use a transport, and no call needs the GIL. A call returns only after its
 // copies finish. A put may also wait for free space until its deadline.
 //
-// Ownership: a transport owns a session on the node. end() closes it once running calls return.
+// Ownership: a transport owns a session on the node. end() closes the session after all calls in
+// progress have returned.
+//
 // REQUIRES (all calls): keys.size() <= kBatchBlocksMax; blocks.size() == keys.size() - skip.
 #pragma once
 
@@ -43,8 +45,8 @@ using Memories = std::vector<BlockMemory>;  // Each element is the caller's memo
 // The Traffic struct holds the state that all background transfers of one client share.
 struct Traffic {
   std::atomic<uint32_t> loads{0};  // `loads` counts the queued and running loads.
-  // `urgent_saves` is the number of unfinished saves that callers have started to wait for. Saves
-  // normally pause to let loads go first, but not while this count is above zero.
+  // A save becomes urgent when a caller waits for it. While any save is urgent, loads lose their
+  // priority over saves.
   std::atomic<uint32_t> urgent_saves{0};
   std::atomic<Nanos> last_progress{0};  // Every transfer updates this time after each chunk.
 };
@@ -56,14 +58,12 @@ struct CallLimits {
   Nanos deadline = kNever;
   const std::atomic<bool>* cancelled = nullptr;
   bool waits = true;  // If set, a put waits for space until the deadline.
-  // `traffic` is the state that the client's background transfers share. A call that uses
-  // `yield_until` or `idle_timeout` must set it.
+  // `traffic` is required if `yield_until` or `idle_timeout` is set.
   Traffic* traffic = nullptr;
-  Nanos yield_until = 0;   // Until this time, a save pauses while loads are pending.
+  Nanos yield_until = 0;   // A save lets loads go first until this time.
   Nanos idle_timeout = 0;  // If not zero, the call times out after this long without progress.
-  // If a request needs more than `ssd_bytes_max` bytes from SSD, the node loads none of them. The
-  // client then asks again in smaller batches (get_in_steps.h). A single block may exceed the
-  // limit, and zero means no limit.
+  // Limits how much a request for several blocks may load from SSD (0 means no limit). A larger
+  // request loads nothing, and the client retries in smaller batches (get_in_steps.h).
   uint64_t ssd_bytes_max = 0;
   // A large get is split into several requests. `whole_get` holds the keys of all those requests,
   // so that the blocks can be marked as recently used together.
@@ -98,9 +98,8 @@ inline Status early_end(const CallLimits& limits) {
   return limits.passed() ? Status::kTimedOut : Status::kOk;
 }
 
-// A put on a full node waits while evicted blocks are written to SSD. Returns true once that wait
-// has taken a quarter of the put's timeout. The node then discards evicted blocks instead, which
-// frees DRAM faster.
+// Returns true once a call has spent a quarter of its timeout waiting for free DRAM. To free it
+// faster, the node then drops evicted blocks instead of writing them to SSD.
 inline bool disk_is_late(Nanos began, Nanos deadline) {
   return monotonic_now() >= began + (std::max(deadline, began) - began) / 4;
 }
@@ -111,8 +110,8 @@ inline bool disk_is_late(Nanos began, Nanos deadline) {
 struct ByteRange {
   uint64_t first = 0;
   uint64_t bytes = UINT64_MAX;  // The default extends to the end of the block.
-  // A nonzero `stride` divides the block into rows of that size, and the range applies to each
-  // complete row. The range must fit within one row.
+  // If nonzero, the range repeats every `stride` bytes. A partial stride at the end of the block is
+  // ignored. REQUIRES: first + bytes <= stride, unless `stride` is zero.
   uint64_t stride = 0;
   // Returns the offset at which the range ends in a block of `length` bytes.
   // REQUIRES: length > first.
@@ -211,8 +210,8 @@ struct Removed {
   size_t count = 0;
   // Each key has one byte of flags (see wire::Applied). Nodes before wire version 4 return none.
   std::vector<uint8_t> results{};
-  // In a cluster, `reached` is the sum of the random ids of the nodes that handled the request.
-  // Comparing two sums shows whether two requests went to the same nodes.
+  // `reached` identifies the set of nodes that handled the request. It is the sum of their random
+  // ids.
   uint64_t reached = 0;
 };
 class AllNodes;  // client/all_nodes.h defines this class.
@@ -259,9 +258,8 @@ class Endpoint {
   // Marks this client as a prefill engine: from now on, the blocks that it gets or puts are
   // expected to be read soon by a decode engine.
   virtual void begin_handovers() = 0;
-  // A prompt may need blocks from several KV groups. An old server's `adaptive` policy could evict
-  // one group's blocks, which makes the others useless. This call asks servers older than wire
-  // version `before_wire` to use LRU for this client's blocks.
+  // Asks servers older than wire version `before_wire` to use LRU for this client's blocks. Their
+  // adaptive policy could evict just one KV group of a prompt, making the other groups useless.
   virtual void evict_by_lru(uint16_t before_wire) = 0;
   // Sets the number of tokens per block, for the hit statistics.
   virtual void set_block_tokens(uint32_t tokens) = 0;
@@ -305,7 +303,7 @@ class GetCalls {
  public:
   virtual ~GetCalls() = default;
   // Looks up, reads and releases the blocks.
-  // REQUIRES: the range is the whole block, or has a stride.
+  // REQUIRES: `range` either covers the whole block or has a nonzero stride.
   virtual GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range,
                          const CallLimits& limits) = 0;
   virtual std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run) = 0;
@@ -326,24 +324,22 @@ class GetCalls {
 class KeyCalls {
  public:
   virtual ~KeyCalls() = default;
-  // Counts the consecutive stored blocks after the first `skip`, without marking them as used. With
-  // tensor parallelism, a block counts only if it is stored for every rank.
+  // Returns how many consecutive blocks are stored, starting at index `skip`. A block counts only
+  // if every tensor-parallel rank has stored it. The LRU order does not change.
   virtual Matched match(KeySpan keys, size_t skip, uint16_t ranks) = 0;
   virtual std::vector<bool> exists(KeySpan keys) = 0;
-  // Returns which keys are stored, for an engine's scheduler. Unlike exists(), it also fetches the
-  // namespace's version, so the client learns of any clear(). Throws system_error if no server can
-  // be reached.
+  // Works like exists(), but also fetches the namespace's version, so that the client notices a
+  // clear(). Throws system_error if no server can be reached.
   virtual std::vector<bool> match_each(KeySpan keys) = 0;
   // Finds a prompt's stored blocks in every KV group, and the tensor-parallel size that each block
   // was written with (group_match.h). Throws system_error if no server can be reached.
   virtual wire::GroupsMatched match_groups(const wire::MatchGroups& question) = 0;
-  // Adds to the server's hit statistics without waiting. Nothing is sent to a server before wire
-  // version 4.
+  // Sends the client's hit statistics to the server, without waiting for a reply. Does nothing if
+  // the server is older than wire version 4.
   virtual void add_client_counters(wire::ClientCounters client_counters) = 0;
   // Reports where the matched prefix ends, and why. The hit statistics do not count this call.
   virtual wire::Explained explain(KeySpan keys, uint16_t ranks) = 0;
-  // Returns in which tier (DRAM or SSD) this host stores each key. Also lists the keys whose tier
-  // has changed since the last call.
+  // Returns each key's tier (DRAM or SSD) on this host, and the tier changes since the last call.
   // REQUIRES: one caller at a time.
   virtual wire::Watched watch(KeySpan keys) = 0;
   // Applies the operation to the keys, and returns how many stored blocks it applied to.

@@ -25,9 +25,8 @@ CopyLoop copy_loop();
 // Returns the selected loop's name, or null if KVSTORE_COPY_LOOP is invalid for this CPU.
 const char* copy_loop_name();
 
-// Returns whether a system call would copy slowly into `target`. On AMD CPUs with FSRM, Linux
-// copies page-aligned data slowly if the destination starts 1 to 31 bytes into a page, as large
-// malloc() buffers do.
+// Returns whether Linux would be slow to copy page-aligned data to `target`. That happens on AMD
+// CPUs with FSRM when `target` is 1 to 31 bytes into a page. Large malloc() buffers start there.
 bool kernel_copies_slowly_to(uintptr_t target);
 
 }  // namespace kvstore

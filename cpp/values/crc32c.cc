@@ -255,8 +255,8 @@ constexpr size_t kStreamBytesMin = 2048;
 // Without prefetching, copies at random addresses were 10-25% slower (measured without huge pages).
 constexpr size_t kPrefetchBytes = 512;
 
-// Copies of up to about 18 KiB (three CRC streams of 6 KiB) also prefetch past their end, because
-// that memory is usually copied next. This made 4-16 KiB copies 1.5x faster.
+// A short copy (up to about 3 * 6 KiB) prefetches past its end, because that memory is usually
+// copied next. This made 4-16 KiB copies 1.5x faster.
 constexpr size_t kShortLaneBytes = size_t{6} << 10;
 
 KVSTORE_COPY_TARGET inline uint64_t add32(uint64_t crc, __m256i words) {
@@ -290,9 +290,8 @@ inline size_t lane_lines(size_t bytes) {
   return lines > 32 && (phase < 8 || phase > 56) ? lines - 16 : lines;
 }
 
-// Each word is loaded once for both the copy and the checksum, so the two match even if another
-// thread modifies the source. This is also 1.3x faster than loading it twice, or 10x under 4K
-// aliasing.
+// Loads each word only once, so the checksum matches the copy even if another thread modifies the
+// source. One load is also 1.3x faster than two (10x with 4K aliasing).
 template <bool streaming, int locality>
 KVSTORE_COPY_TARGET uint64_t copy_lanes(uint64_t sum, uint8_t* to, const uint8_t* from,
                                         size_t lines) {
@@ -388,8 +387,8 @@ uint32_t copy_crc32c_avx(uint32_t crc, void* target, const void* source, size_t 
 
 #define KVSTORE_FOLD_TARGET __attribute__((target("sse4.2,pclmul,avx512f,vpclmulqdq")))
 
-// "Folding" shortens the input without changing its CRC. The caller drops one cache line, and XORs
-// this function's result into a later one. `lines` is the distance between the two.
+// Performs one step of CRC folding. Given cache line i, it returns a value to XOR into line
+// i + `lines`. Line i can then be dropped without changing the CRC.
 template <unsigned lines>
 KVSTORE_FOLD_TARGET inline __m512i fold(__m512i line) {
   // The multiplication below introduces an extra factor of x^33, so subtract 33 from the exponents.
