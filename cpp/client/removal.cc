@@ -54,18 +54,18 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
   is_not_journaled_ = missing.empty() && step_ == Step::kFailed;
 }
 
-// The client leaves its remove request with the master, for offline nodes to read later. A node may
-// return at that very moment. The node first joins the node list and then reads the requests. The
-// client first leaves its request and then checks the list. So at least one sees the other, and a
-// client that sees a new node retries.
+// An offline node may rejoin just as the client removes blocks. This order makes the race safe:
+//   - The client stores its request on the master, and then reads the node list.
+//   - The node joins the list, and then reads the stored requests.
+// Either the node sees the request, or the client sees the node and retries.
 void Removal::finish(Nanos now) {
   step_ = Step::kDone;
   // Offline nodes need not be told about a clear. Clearing raises the namespace's version number on
   // the master, and a returning node drops all blocks of older versions.
   if (kind_ == Kind::kClear && (list_.fresh || away_.empty())) return;
   if (!list_.fresh) {
-    // No master answered, so we used our cached node list, which may lack some nodes. Each node's
-    // reply includes a hash of its own node list. Trust our list only if those hashes match ours.
+    // No master answered, and our cached node list may be stale. Check it against the nodes' own
+    // lists, by comparing hashes.
     const auto differs = [&](auto& node) {
       return node.second != 0 && node.second != list_.member_records;
     };

@@ -8,12 +8,13 @@
 //   3. Repeat until no new node appears, because a new node may have copied the blocks.
 //   4. If some nodes are offline, ask the master to pass the request on when they return.
 //
-// A node counts as offline once the master drops it from the node list. If the master persists that
-// list (master/member_records.h), a node also counts as offline as soon as its process has ended.
+// A node is offline once the master drops it from the node list. With a persistent list
+// (master/member_records.h), a node is also offline as soon as its process dies.
 //
-// A node that does not answer this client may still be serving blocks to others. So remove and
-// clear fail until the master declares that node offline. Unpin succeeds anyway, and the master
-// passes it on to the node later.
+// An unreachable node may still be serving blocks to other clients. A remove or clear therefore
+// fails until the master declares the node offline.
+//
+// An unpin succeeds even if a node is unreachable. The master delivers it to that node later.
 //
 // Threads: an object belongs to one thread. It does no I/O, and callers pass the time.
 #pragma once
@@ -70,8 +71,8 @@ class Removal {
     enum Result : uint8_t {
       kSilent,
       kApplied,
-      // The node carried out the request, but a restart may undo the result. Either the node cannot
-      // write its journal, or it received an unpin while it was still restoring its pins.
+      // The node applied the request, but may forget it in a restart. This happens if its journal
+      // is unwritable, or if an unpin arrives during startup, before all pins are restored.
       kMayNotLast,
       kNobodyListens,  // Every address of the node refused the connection.
       kOtherProcess,   // A different node process now answers at the address.
@@ -95,8 +96,8 @@ class Removal {
     asks_master_ = true;
   }
 
-  // Returns the sum of the ids of the nodes that carried out the request. An upsert uses the sum as
-  // a fingerprint, to notice when a node has joined or left since then.
+  // Returns a fingerprint of the nodes that applied the request: the sum of their ids. An upsert
+  // uses it to detect changes in cluster membership.
   uint64_t applied_at() const { return applied_at_; }
 
   // The accessors below describe why the operation failed.
@@ -119,8 +120,8 @@ class Removal {
   Step step_ = Step::kList;
   MemberList list_;
   std::vector<MemberList::Node> targets_;
-  // `reached_` holds the ids of the nodes that need no further request. Each id maps to that node's
-  // hash of the cluster membership, or to 0 if the node sent no hash.
+  // `reached_` has an entry for each node that we are done with. It maps the node's id to the
+  // membership hash in its reply, or to 0 if there was none.
   std::map<uint64_t, uint64_t> reached_;
   // `away_` maps the id of each node that missed the request to the node's address.
   std::map<uint64_t, std::string> away_;

@@ -22,8 +22,8 @@ Advertised advertise(std::span<const Address> listen, const std::string& towards
     if (beside_master) return {loopback(bound), wire::Route::kAtMaster};
     return {at(towards_master, bound)};
   }
-  // The node may listen on IPv6 but reach its master over IPv4, or the reverse. Advertise a local
-  // address of the IP version that it listens on.
+  // The node may listen on IPv6 but reach the master over IPv4, or the reverse. Look for a local
+  // address with the same IP version as the listening socket.
   for (const Address& bound : listen) {
     const std::string ip =
         is_wildcard(bound.host) ? own_ip(is_ipv6(bound.host), towards_master) : "";
@@ -61,7 +61,7 @@ std::vector<Address> each_master(std::span<const Address> masters, const Deadlin
     const bool six = std::ranges::all_of(ips, is_ipv6);
     const bool both = !six && std::erase_if(ips, is_ipv6) > 0;
     if (ips.size() < 2) ips.clear();
-    // Keep the host name itself, because dialling a name tries both IPv4 and IPv6.
+    // If the host has both IPv4 and IPv6 addresses, list its name too. Dialling a name tries both.
     if (ips.empty() || both) ips.push_back(master.host);
     for (const std::string& ip : ips) add({ip, master.port, master.path});
   }

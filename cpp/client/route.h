@@ -26,9 +26,8 @@ Advertised advertise(std::span<const Address> listen, const std::string& towards
 // empty list and sets `error`.
 std::vector<Address> parse_addresses(const std::string& text, std::string* error);
 
-// One DNS name may stand for several masters. This function replaces such a name with its IP
-// addresses, preferring IPv4 over IPv6. A name with a single address stays as it is. `*resolved` is
-// set if any lookup succeeds.
+// One DNS name may stand for several masters. This function expands such names into IP addresses,
+// preferring IPv4. It sets `*resolved` if any lookup succeeds.
 std::vector<Address> each_master(std::span<const Address> masters, const Deadline& wait,
                                  bool* resolved);
 

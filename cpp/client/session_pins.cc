@@ -8,9 +8,8 @@ namespace {
 // Sends an unpin to one node.
 Io unpin_at(NodeSession& session, const SessionPins::Place& place, std::vector<BlockKey> keys,
             wire::Applied* applied) {
-  // A pin without a TTL ends with its session. If a new session has begun, the pin is already gone,
-  // so send nothing. An extra unpin could make an old node (before wire version 5) release a
-  // persistent pin instead.
+  // If the pin ended with its session, send nothing. Before wire version 5, an extra unpin could
+  // release a persistent pin by mistake.
   if (place.owner == 0 && session.incarnation() != place.incarnation) return Io::kDone;
   Exchange exchange(session, session.default_wait());
   if (exchange.ok() && (place.owner == 0 ? exchange.incarnation() == place.incarnation

@@ -1,6 +1,5 @@
-// SessionPins tracks the pins that this client holds for the duration of its session. It sends each
-// unpin straight to the nodes that hold the pin, without asking the master. It never releases a
-// persistent pin.
+// SessionPins remembers which nodes hold this client's pins, so that the client can unpin without
+// asking the master. It never releases persistent pins.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -35,9 +34,8 @@ class SessionPins {
     std::vector<BlockKey> others;  // `others` lists the keys that this client has not pinned.
     Io failure = Io::kDone;        // If a node did not answer, this field has the error.
   };
-  // Unpins each key once. A key may have several pins; they are released newest first, and a pin
-  // with a TTL last. With `retries`, the client remembers the pins that it failed to release, so
-  // that the application can try again.
+  // Releases one pin per key: newest first, TTL pins last. If `retries` is true, a failed unpin can
+  // be tried again later.
   Unpinned end(KeySpan keys, bool retries);
 
   // Drops the pin records of blocks that this client has removed.

@@ -1,5 +1,5 @@
-// Speed tracks how fast one node serves a client's puts or gets. A slow node is avoided, and
-// retried from time to time. Each call is compared only with calls of similar size on other nodes.
+// The Speed class detects a slow node, so that the client can avoid it for a while. It measures the
+// node's puts or gets, and compares them with similar-sized calls on other nodes.
 //
 // Threads: all methods are thread-safe. The class reads no clock; callers pass `now`.
 #pragma once
@@ -20,14 +20,13 @@ class Speed {
   // Returns how long the node has recently taken to transfer `bytes`, or 0 if that is unknown.
   Nanos usual(uint64_t bytes) const;
 
-  // Records the start of a call. The client avoids a slow node, but now and then lets one call
-  // through to see whether the node has recovered. When that call starts, other calls go back to
-  // avoiding the node.
+  // Records the start of a call. A call to a slow node may serve as a recovery probe. Other calls
+  // then keep avoiding that node.
   void begin(uint64_t bytes, Nanos now);
+  // Very short calls never count as slow.
   static bool may_be_slow(Nanos took) { return took >= timing.cluster.slow_call; }
-  // Records a finished call, and returns true if the node has just become slow or just recovered.
-  // `elsewhere` is how long other nodes usually take for such a call, or 0 if unknown. Callers may
-  // skip computing it when may_be_slow(took) is false.
+  // Records a finished call, and returns true if slow() has changed. `elsewhere` is how long other
+  // nodes usually take for such a call, or 0 if unknown.
   bool end(uint64_t bytes, Nanos took, Nanos elsewhere, Nanos now);
 
  private:
@@ -40,8 +39,8 @@ class Speed {
   // Calls are grouped by size. `ns_a_byte_` is each group's moving average of the time per byte.
   std::array<double, kSizes> ns_a_byte_{};
   std::array<unsigned, kSizes> strikes_{};  // Each size class counts its consecutive slow calls.
-  // A node may be slow only for large calls, so a fast small call does not prove that it has
-  // recovered. `slow_size_` is the smallest size class in which the node was slow.
+  // A node may be slow only for large calls. `slow_size_` is the smallest size class that was slow.
+  // Smaller calls cannot show that the node has recovered.
   size_t slow_size_ = 0;
   Nanos pause_ = 0;
 };

@@ -72,8 +72,8 @@ std::optional<Nearness> by_sysfs(const fs::path& gpu, const fs::path& nic) {
   return std::nullopt;
 }
 
-// Finds a device in NCCL's XML topology file, and returns the offsets of its ancestor elements.
-// Those are <system>, then <cpu>, then one <pci> for each PCIe switch above the device.
+// Finds a device in NCCL's XML topology file. Returns the offsets of the tags that enclose it:
+// <system>, <cpu>, and one <pci> per PCIe switch.
 std::vector<size_t> elements_around(const fs::path& device, const std::string& xml) {
   const auto names_it = [&](std::string_view tag) {
     return std::ranges::any_of(std::array{device, device.parent_path()}, [&](const fs::path& one) {

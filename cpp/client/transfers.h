@@ -38,9 +38,8 @@ struct Transfer {
   std::atomic<bool> cancelled{false};
   std::atomic<bool> done{false};
   bool is_save = false;
-  // A long prompt is saved in several pieces. `prefix` identifies the prompt before this piece, and
-  // `end` identifies the prompt with this piece added. The queue uses the ids to save the pieces in
-  // order, which avoids resending the earlier keys (node/registered_prefixes.h).
+  // A long prompt is saved in pieces. One piece's `end` id is the next piece's `prefix` id. Saving
+  // the pieces in that order avoids resending earlier keys (node/registered_prefixes.h).
   struct Ids {
     uint64_t prefix = 0, end = 0;
   } chain;
@@ -70,29 +69,28 @@ class Transfers {
   Transfers(const Transfers&) = delete;
   Transfers& operator=(const Transfers&) = delete;
 
-  // Queues `work` for a worker thread. With `here`, the calling thread runs it instead, which is
-  // faster for very short work. Returns null if too many results are uncollected (kFinishedMax).
+  // Queues `work` for a worker thread. For very short work, pass here=true to run it on the calling
+  // thread. Returns null if kFinishedMax results are already waiting to be collected.
   std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, bool here,
                                    Kind kind = Kind::kSave, Transfer::Ids chain = {});
-  // Adapts a call's time limits for running in the background. With `idle`, the timeout restarts
-  // whenever any of this client's background transfers makes progress.
+  // Returns the time limits for a background call. If `idle` is true, progress on any background
+  // transfer restarts the call's timeout.
   CallLimits in_background(CallLimits limits, Kind kind, bool idle);
-  // Speeds up a save that a thread is waiting for. The save jumps the queue. Until it is done,
-  // loads lose their priority over saves, so that running saves finish and free a worker.
+  // Lets an urgent save jump the queue. Until it is done, no save pauses for loads, so a worker
+  // becomes free sooner.
   void hurry(Transfer& transfer);
   // Waits for the transfer, and returns false on timeout. After a successful wait, drain() no
   // longer returns the transfer.
   bool wait(Transfer& transfer, Nanos deadline);
   // Collects the finished transfers, in the order in which they finished.
   std::vector<std::shared_ptr<Transfer>> drain();
-  // Cancels a transfer. All workers may be stuck, so a queued load or save does not wait for one.
-  // The calling thread marks it as finished instead.
+  // Cancels a transfer. A load or save that is still queued ends at once, even if all worker
+  // threads are stuck.
   void cancel(Transfer& transfer);
   void cancel_all();
   size_t num_unfinished() const;
 
-  // Returns a descriptor that is readable whenever drain() has transfers to return. Signalling
-  // starts with the first call to this method.
+  // Returns a descriptor that is readable whenever drain() has transfers to return.
   int event_fd();
   // Returns the descriptor that wakes an event loop while it awaits a transfer.
   int await_fd() const { return await_event_.fd(); }

@@ -15,22 +15,22 @@ class TransportChoice {
                   std::function<bool()> is_cluster)
       : first_(std::move(node)), cluster_(std::move(cluster)), is_cluster_(std::move(is_cluster)) {}
   ~TransportChoice() {
-    // The single-node client and the cluster client share one session. Destroying the unused client
-    // would close that session without telling the server. So end the active client first.
+    // The single-node and cluster clients share one session. End it properly here, or the unused
+    // client's destructor would drop it without telling the server.
     if (cluster_ != nullptr) current().end();
   }
 
-  // Returns the client in use: single-node or cluster. The choice may change on first contact with
-  // the server, so use call() for anything that may have to connect. Always release a lease or a
-  // write reservation through the client that obtained it.
+  // Returns the active client (single-node or cluster). The first handshake may change the choice,
+  // so use call() for anything that may connect.
+  //
+  // A lease or write reservation must be released through the client that obtained it.
   Transport& current() const { return cluster_ != nullptr && is_cluster_() ? *cluster_ : *first_; }
   // Returns the object that tracks which of the application's buffers are in use by transfers. The
   // object stays the same when we switch from the single-node client to the cluster client.
   Loans& loans() const { return first_->loans(); }
 
-  // Runs `work` on the client in use, and returns its result. The single-node client may connect
-  // and find that the server is a master. `work` then runs again on the cluster client. That is
-  // safe, because the first attempt transferred nothing.
+  // Runs `work` on the active client. If the server turns out to be a master, the single-node
+  // client transfers nothing, and `work` runs again on the cluster client.
   template <class Work>
   auto call(const Work& work) const {
     while (true) {

@@ -6,9 +6,11 @@
 //   3. Put the new values.
 //   4. Compare the nodes' values, and start again for any key on which they disagree.
 //
-// Two clients may upsert the same key at once, and write to different nodes. Each client compares
-// all nodes afterwards, so the later one sees both values and retries. A client also retries if a
-// node has joined or left, because a missing node could return with a different value.
+// Two clients may upsert the same key at once, and write to different nodes. The client that
+// finishes last then finds both values, and retries.
+//
+// A node may leave during an upsert, and return later with a different value. To be safe, the
+// client retries whenever the node list has changed.
 #pragma once
 
 #include <algorithm>
@@ -22,24 +24,23 @@ namespace kvstore {
 
 struct UpsertView {
   bool any_held = true;
-  // `quiet` is true if a key that the master cannot find is certain to be absent. The master cannot
-  // promise that during replica repair, for example, or when a node has an SSD tier.
+  // `quiet` is true if the master can find every stored key. It is false during replica repair, for
+  // example, or when a node has an SSD tier.
   bool quiet = false;
-  // A node that was offline must learn that it missed an upsert. Normally the master tells it, but
-  // that needs a persistent node list. Without one, `needs_counter` is true, and the client raises
-  // a counter on the online nodes. The returning node then sees that it is behind.
+  // `needs_counter` is true if the master has no persistent node list. Such a master cannot tell a
+  // returning node that it missed an upsert.
   bool needs_counter = false;
   // Nodes detect missed upserts through a counter (values/upsert_counter.h). `counter_raised` is
   // true if this client has raised that counter since the node list last changed.
   bool counter_raised = false;
 };
 
-// UpsertIo does the I/O of an upsert, so that a simulation can replace it with a fake. look()
-// selects the keys that the other methods then work on. Each vector<bool> has one entry per
-// selected key. Any method may throw to abort the upsert.
+// UpsertIo does the I/O of an upsert, so that a simulation can replace it with a fake. Any method
+// may throw to abort the upsert.
 class UpsertIo {
  public:
   virtual ~UpsertIo() = default;
+  // Selects the keys that the methods below work on. Their vectors have one entry per key.
   virtual UpsertView look(const std::vector<size_t>& items) = 0;
   // An upsert removes the old values and then puts the new ones. check() runs first, and throws if
   // either step is bound to fail, so that the old values are not lost for nothing.
@@ -49,8 +50,8 @@ class UpsertIo {
   // Raises a counter on every online node, so that an offline node can later see that it missed an
   // upsert. Returns false if the node list has changed since the keys were looked up.
   virtual bool raise_counter() = 0;
-  // Stores the new values, and pins those marked in `pinned`. Returns which keys another writer had
-  // stored first.
+  // Stores the new values, and pins value i if pinned[i] is set. Returns true for each key that
+  // another client wrote first.
   virtual std::vector<bool> put(const std::vector<bool>& pinned) = 0;
   // Compares the stored values across nodes. Returns true for each key on which they may disagree.
   virtual std::vector<bool> compare() = 0;
@@ -58,9 +59,8 @@ class UpsertIo {
   virtual Nanos now() = 0;
 };
 
-// Runs an upsert, and retries any key that another client writes at the same time. At the timeout,
-// it gives up on the remaining keys and returns their indices. It removes those keys from the
-// store, so that no two nodes hold different values.
+// Runs an upsert, and retries on write conflicts until the timeout. Returns the indices of the keys
+// that failed. Those keys are removed from the store, to keep the nodes consistent.
 inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos timeout,
                                       uint64_t seed) {
   constexpr Nanos kPauseMax = 100 * kMillisecond;
@@ -81,9 +81,8 @@ inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos time
   };
 
   UpsertView view = io.look(items);
-  // Removing old values costs a round trip to every node. If the master is sure that all the keys
-  // are new, try the put without that step. All nodes must still confirm afterwards that they hold
-  // no different value.
+  // If all the keys are new, there are no old values to remove. Skipping that step saves a round
+  // trip to every node. The conflict check after the put is still needed.
   if (view.quiet && !view.any_held) {
     if (!view.needs_counter || view.counter_raised || io.raise_counter()) put_and_keep_conflicts();
     if (items.empty()) return items;
@@ -103,12 +102,11 @@ inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos time
   }
 }
 
-// Advances a counter on all online nodes, so that an offline node can later see that it missed an
-// upsert (values/upsert_counter.h). The callback must raise each node's counter to at least `to`,
-// and return the highest value among the nodes.
+// Advances the upsert counter (values/upsert_counter.h) on all online nodes. The callback must
+// raise each node's counter to at least `to`, and return the highest counter.
 inline void raise_upsert_counter(const std::function<uint32_t(uint32_t to)>& raise_at_all) {
-  // Another client may be halfway through raising the nodes' counters, so their values may differ.
-  // Start from the highest value.
+  // The nodes' upsert counters may differ while another client is raising them. Start from the
+  // highest one.
   const uint32_t from = std::max(1U, raise_at_all(1));
   for (uint32_t to = from; to <= from + 3; ++to) raise_at_all(to);
 }

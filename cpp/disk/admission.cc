@@ -6,20 +6,20 @@
 namespace kvstore {
 namespace {
 
-// The table that remembers which blocks were denied admission has one entry per 64 KiB of SSD.
+// The table of refused blocks has one entry per 64 KiB of SSD capacity.
 constexpr uint64_t kBytesPerMark = 64 << 10;
 constexpr double kDay = 86'400e9;
-// A token bucket limits SSD writes. kBurst is its size: ten minutes' worth of writes, given in ns.
-// The bucket refills slowly enough that even a day with a full burst stays within the daily limit.
+// Unused write budget accumulates for at most ten minutes. The value is in nanoseconds.
 constexpr double kBurst = 600e9;
-// The write budget has a reserve that only reused blocks may spend. The reserve is at most 1/16 of
-// the SSD's capacity.
+// Part of the write budget is reserved for blocks that were used more than once. That part is at
+// most 1/16 of the SSD's capacity.
 constexpr double kReusedShare = 1.0 / 16;
 
 }  // namespace
 
 Admission::Admission(const Options& options, uint64_t capacity_bytes, Nanos now)
     : only_reused_(options.only_reused),
+      // At this rate, a day of steady writes plus one burst fits in the daily budget.
       bytes_per_ns_(options.budget * static_cast<double>(capacity_bytes) / (kDay + kBurst)),
       balance_max_(bytes_per_ns_ * kBurst),
       for_reused_(std::min(balance_max_ / 2, kReusedShare * static_cast<double>(capacity_bytes))),

@@ -26,8 +26,8 @@ constexpr uint32_t kFormat = 1;
 constexpr Nanos kLockTimeout = 2'000 * kMillisecond;
 // Block data starts 1 MiB into the file, which leaves room for the header to grow.
 constexpr uint64_t kFirstRegion = uint64_t{1} << 20;
-// The SSD tier writes and reuses its file in equal pieces, called regions. It aims for about 64 of
-// them. A large file has more, because a region is at most 64 MiB.
+// The data file is divided into about 64 equal regions. A large file has more, because a region is
+// at most 64 MiB.
 constexpr uint64_t kRegionsWanted = 64;
 
 struct Header {
@@ -64,8 +64,8 @@ uint64_t region_bytes_of(uint64_t file_bytes) {
   return std::clamp(std::bit_floor(file_bytes / kRegionsWanted), kRegionBytesMin, kRegionBytesMax);
 }
 
-// A forked child must close the SSD tier's data files. It would otherwise share the parent's
-// flock(), and keep the files locked after the parent has died.
+// A forked child inherits its parent's file locks, and could hold them after the parent dies. To
+// prevent that, the child closes the SSD tier's data files.
 std::mutex locked_mutex;
 // Returns the descriptors of all data files that this process has locked. The set is never
 // destroyed, so it stays usable during exit.

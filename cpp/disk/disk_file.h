@@ -1,8 +1,8 @@
 // DiskFile is the preallocated file that holds the blocks of one disk of the SSD tier.
 //
-// A separate journal lists the blocks in this file. Loading an old copy of that journal would bring
-// deleted blocks back. So the file header stores the number of the last journal transaction that
-// deleted blocks, and startup rejects any older journal.
+// A separate journal lists the blocks in this file. An outdated journal would bring deleted blocks
+// back, so startup must reject it. For that check, the file header stores the transaction number of
+// the latest deletion.
 //
 // Threads: after open() and reinitialize(), only the file header changes, and a mutex guards it.
 // Ownership: the object owns the file descriptor, and the lock that keeps other kvstore instances
@@ -37,10 +37,10 @@ class DiskFile {
   DiskFile(const DiskFile&) = delete;
   DiskFile& operator=(const DiskFile&) = delete;
 
-  // Found holds the file header as it was read at startup. `file` and `num_files` matter only for
-  // data written by kvstore 0.1, which spread one SSD tier over several files.
+  // This struct holds the file header that was read at startup.
   struct Found {
     Id id;
+    // The next two fields exist because kvstore 0.1 spread one SSD tier over several files.
     uint32_t file = 0;
     uint32_t num_files = 1;
     uint64_t region_bytes = 0;
@@ -61,11 +61,10 @@ class DiskFile {
   //
   // Gives the file a new random id. Existing journals name the old id, so they no longer apply.
   int reinitialize();
-  // Makes the next startup discard all blocks in this file. It overwrites the id in the file
-  // header, so that the journal no longer matches the file. The running process keeps the old id.
+  // Makes the next startup discard all blocks in this file, by overwriting the id in its header.
   int void_header();
-  // Rewrites the file header with a new journal transaction number, so that startup can reject any
-  // older journal. Does nothing if the header already has this number or a higher one.
+  // Raises the transaction number in the file header to at least `number`. Startup rejects any
+  // journal that is older than this transaction.
   int write_number(uint64_t number);
   int sync() const;
 

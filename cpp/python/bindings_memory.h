@@ -43,11 +43,11 @@ class Buffers {
 
   // Returns the memory of each block. The list is empty after release().
   const std::vector<BlockMemory>& blocks() const { return blocks_; }
-  // Returns the addresses to mark as busy during the call, so that conflicting calls are detected.
-  // For a paged KV cache, only the first byte of each page is listed, which keeps the check fast.
+  // Returns the addresses that are checked for conflicts with other calls. For speed, a KV cache
+  // page is represented by its first byte.
   const std::vector<BlockMemory>& lent() const { return marks_.empty() ? blocks_ : marks_; }
-  // Says which GPU holds the blocks, or returns null if they are in CPU memory. All access to GPU
-  // blocks must go through the returned object.
+  // Returns a handle to the blocks' GPU, or null if they are in CPU memory. GPU blocks must be
+  // accessed through this handle.
   const DeviceUse* device() const { return device_.get(); }
   void release();
 

@@ -229,7 +229,7 @@ class ServerHandle {
       return in_time;
     });
   }
-  // Joins the node to a cluster, and starts reporting its blocks to these masters.
+  // Makes the node join a cluster and report its blocks. `master` may list several addresses.
   void report_to(const std::string& master, const Token& token, const std::string& advertise,
                  uint64_t copy_rate, double hot_fraction) {
     Server& running = server();

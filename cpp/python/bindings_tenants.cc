@@ -1,5 +1,4 @@
-// This file binds the master's state that Python manages: tenants, namespace versions and
-// leadership.
+// This file lets Python manage a master's tenants, namespace versions and leadership.
 #include <pybind11/stl.h>
 
 #include <map>

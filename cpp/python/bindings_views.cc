@@ -181,7 +181,8 @@ class Leases {
                         " in all; use read(), close other views, or open with a larger "
                         "view_fraction");
       }
-      // While the GIL was free, another thread may have released the lease or created hold_.
+      // Check the lease and hold_ again. Another thread may have changed them while the GIL was
+      // released.
       open_batch();
       if (hold_ == nullptr)
         hold_ =
@@ -212,8 +213,8 @@ class Leases {
     return {reinterpret_cast<const char*>(&ticket), sizeof ticket};
   }
 
-  // Releases the lease, and returns whether it was still valid. If Python still has memoryviews of
-  // the blocks, the lease lasts until they are gone. The call also works on a closed store.
+  // Releases the lease, and returns whether it was still valid. Any open memoryview delays the
+  // release. It is safe to call this on a closed store.
   bool release() {
     check_fork(store_->pid());
     if (released_) return held_;
@@ -244,13 +245,13 @@ class Leases {
 
   const std::shared_ptr<Store> store_;
   std::shared_ptr<Transport> transport_;  // transport_ is null once the lease has been released.
-  // maker_ is the same object as *transport_. Methods use maker_ because another thread may call
-  // release(), which sets transport_ to null. maker_ stays valid while the store is open.
+  // Another thread may set transport_ to null by calling release(). This reference to the transport
+  // stays valid as long as the store is open.
   Transport& maker_ = *transport_;
   std::shared_ptr<LeaseBatch> batch_;  // batch_ holds the leased blocks until release() is called.
   std::vector<uint64_t> lengths_;
-  // The statistics count cache hits that later fail to load. awaited_[i] is true if block i was
-  // reported as a hit. A failed read clears the flag, so that the block is counted only once.
+  // awaited_[i] is true if block i was reported as a cache hit. If the block then fails to load,
+  // the flag is cleared, so that the failure is counted only once.
   std::vector<bool> awaited_;
   std::mutex view_mutex_;  // view_mutex_ lets one thread at a time call make_view().
   std::shared_ptr<ViewHold> hold_;
@@ -265,7 +266,7 @@ class Grants {
   Grants(std::shared_ptr<Store> store, Transport& transport, std::shared_ptr<GrantBatch> batch)
       : store_(std::move(store)), transport_(transport), batch_(std::move(batch)) {}
   ~Grants() {
-    // Abort the put if it is unfinished. A closed store has already freed the put's memory.
+    // Abort an unfinished put to free its memory, unless closing the store has already freed it.
     if (getpid() == store_->pid() && !ended_ && !store_->closed()) end(0, false);
   }
   Grants(const Grants&) = delete;
@@ -342,9 +343,8 @@ class Grants {
 
 // ---- creating leases and grants -----------------------------------------------------------------
 
-// Calls `open` to lease or reserve blocks, and returns (transport used, blocks). The caller must
-// release the blocks through that transport, because the store may switch from its single-node
-// transport to its cluster transport.
+// Calls `open` to lease or reserve blocks, and returns (transport, blocks). Release the blocks
+// through that transport, even if the store has since switched to another.
 auto open_batch(const Store& store, const Store::Call& call, const auto& open) {
   return call.run(store.should_release_gil(0), [&](Transport& to) {
     return std::pair(std::shared_ptr<Transport>(call.choice(), &to), open(to));

@@ -57,16 +57,16 @@ Connection::~Connection() {
   if (sending_ && sending_->reply.sent) sending_->reply.sent();
   if (sending_ && sending_->reply.unheard) sending_->reply.unheard();
   if (unheard_ && peer_->trails.severed(id_) >= last_.served) unheard_ = nullptr;
-  // If the client missed our last reply, release the leases granted in that reply. Keep them when
-  // we close for a shutdown or an expired token, because the client may be reading the blocks.
+  // The client may have missed our last reply, so release that reply's leases. Skip this on
+  // shutdown or token expiry, when the client may still be reading the leased blocks.
   if (unheard_ && !stopping_ && expired_at_ == kNever) unheard_();
   if (stage_ == Stage::kProof && !sending_ && !ended_here_ && !stopping_)
     log_unfinished_handshake();
   if (peer_ == nullptr) return;
   peer_->connections.fetch_sub(1);
   const bool was_over = over();
-  // A worker thread may still be copying a put's data into the pool by RDMA. The client must not
-  // retry the put during that copy. So report the connection as closed only when the copy is done.
+  // A worker thread may still be copying a put's data by RDMA. Report the connection as closed only
+  // after that copy, or the client could retry the put too early.
   std::shared_ptr<void> ending(nullptr, [peer = peer_, id = id_, last = std::move(last_)](void*) {
     peer->trails.ended(id, last);
   });
@@ -82,8 +82,8 @@ Connection::~Connection() {
 // Logs that a client hung up during the handshake. This can indicate a wrong token, because clients
 // before kvstore 0.3 just hang up when the tokens differ.
 void Connection::log_unfinished_handshake() {
-  // A client that wants shared memory tries the Unix socket, and hangs up if the wrong node
-  // answers. That is normal, so do not log it.
+  // A shared-memory client probes the Unix socket to see whether its node is on this host. It hangs
+  // up if another node answers, which is not worth logging.
   if (hello_.wants_memory && version_ >= 3) return;
   if (hello_.wants_memory || version_ >= 3) {
     parts_.log_event("info", "connection closed", named("the client hung up during the handshake"));
@@ -209,8 +209,8 @@ Connection::Step Connection::receive(uint64_t* turn) {
   count_in(moved.bytes);
   *turn -= std::min<uint64_t>(*turn, moved.bytes);
   has_moved();
-  // The client is sending again, so it has received our last reply. Drop the callback that handles
-  // a lost reply. Clients that can fail over are the exception: they send pings while they wait.
+  // New input normally proves that the client got our last reply. With failover it does not,
+  // because the client sends pings while it waits.
   if (!may_fail_over_) unheard_ = nullptr;
   input_.erase(input_.begin(), input_.begin() + static_cast<ptrdiff_t>(used_));
   used_ = 0;
@@ -363,8 +363,8 @@ Reply Connection::challenge() {
   };
   challenge_.proof = prove(secrets_.front());
   if (secrets_.size() > 1) challenge_.other_proofs.push_back(prove(secrets_.back()));
-  // A client continues the handshake only if the server proves that it knows the client's token.
-  // Send a proof for the revoked token too, so that its users get a clear "token revoked" error.
+  // The client may still be using a revoked token. Prove that we know that token too, or the client
+  // would hang up before we can send the "token revoked" error.
   if (!revoked_secret_.empty()) challenge_.other_proofs.push_back(prove(revoked_secret_));
   stage_ = Stage::kProof;
   return reply_with(challenge_);

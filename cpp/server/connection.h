@@ -59,7 +59,7 @@ struct ServerParts {
       log_event;
   // Runs `work` on a worker thread, and delivers its reply through Connection::answer().
   std::function<void(uint64_t connection, std::function<std::optional<Reply>()> work)> run_slowly;
-  // `watch` arranges for the peer's session to end when its process dies.
+  // This callback watches a client's process, and ends the session when that process dies.
   std::function<void(const std::shared_ptr<Peer>&)> watch;
   // This callback makes all event loops close their obsolete connections: those that a client has
   // abandoned in a failover, and those whose session has ended.
@@ -151,7 +151,8 @@ class Connection {
   // the client's token must be checked again.
   uint64_t credentials_seen_ = 0;
   Nanos expired_at_ = kNever;
-  bool ended_here_ = false;  // The flag is set if the server refused or timed out the connection.
+  // ended_here_ is true if the server ended the connection because of a refusal or a timeout.
+  bool ended_here_ = false;
   Stage stage_ = Stage::kHello;
   Nanos deadline_;  // The handshake or the current message must be complete by this time.
   // still_ is the deadline for sending or receiving the next byte of the current message.
@@ -166,8 +167,8 @@ class Connection {
   // may_fail_over_ is true if the client might retry a request over another network path. We assume
   // so if this node has several addresses, or once the client has sent a Ping.
   bool may_fail_over_ = !parts_.paths.empty();
-  // path_ points to the traffic counters of the server address that this connection uses. It is
-  // null until the client names that address in a Ping.
+  // path_ counts the traffic on this connection's network path. It is null until a Ping from the
+  // client identifies the path.
   PathCounters* path_ = nullptr;
   // last_ records the last request served. After a failover, the client uses it to learn whether
   // its request took effect.
@@ -186,8 +187,8 @@ class Connection {
   std::optional<SinkCursor> cursor_;
   std::function<std::optional<Reply>()> again_;
   bool slow_ = false;
-  // The connection may close while a worker thread is fetching a put's data by RDMA. The destructor
-  // then stores a cleanup step in fetching_, and that step runs when the worker is done.
+  // The connection may close while a worker thread is still copying data by RDMA. fetching_ lets
+  // the destructor postpone its cleanup until the copy is done.
   std::weak_ptr<std::shared_ptr<void>> fetching_;
   std::optional<Sending> sending_;
   // If the last reply is lost, the client cannot release the leases granted in it. The server then

@@ -1,12 +1,12 @@
 // This file implements the server's side of network failover, in which a client moves from a broken
 // connection to a working one. The interrupted request must not take effect twice.
 //
-// Suppose that connection A breaks during request 7. Over connection B, the client asks the server
-// to close A (the Sever message). Once A is closed, bytes still in flight on it have no effect.
+// When connection A breaks, the client sends a Sever message over connection B. The server closes
+// A, so that any bytes still in flight on A have no effect.
 //
-// The server then tells the client which request it served last on the broken connection (the
-// Severed message). If that request is unsafe to repeat, the server attaches its saved reply. The
-// client resends a request that was never served.
+// The server's answer, Severed, names the last request served on the broken connection. From this,
+// the client knows whether to resend its request. For a non-idempotent request, Severed also
+// carries the original reply.
 #include "server/connection.h"
 #include "values/timing.h"
 

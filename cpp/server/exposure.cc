@@ -16,8 +16,8 @@ constexpr uint64_t kPieceFramesMax = (uint64_t{1} << 30) / kFrameBytes;
 constexpr uint64_t kPiecesFew = 16;
 constexpr std::chrono::milliseconds kLookAtPool{5};
 
-// The pool is registered for RDMA in pieces. Returns the size of one piece: 1/16 of the pool,
-// capped at 1 GiB. A huge pool gets larger pieces, because the protocol allows only 4,096 of them.
+// The pool is registered for RDMA in pieces, and this function returns their size. It aims for at
+// most 1 GiB per piece, but must stay within the protocol's limit of 4,096 pieces.
 uint64_t piece_bytes_of(uint64_t frames) {
   const auto share = [&](uint64_t pieces) { return (frames + pieces - 1) / pieces; };
   return kFrameBytes *
@@ -31,8 +31,8 @@ const Result* if_made(const std::shared_future<Result>& future) {
   return made ? &future.get() : nullptr;
 }
 
-// Polls for the result of make(), and returns null until it is ready. The first call starts make()
-// on a background thread.
+// Starts make() on a background thread, unless it was started before. Returns its result, or null
+// if it is still running.
 template <class Result, class Make>
 const Result* when_made(std::shared_future<Result>& future, Make make) {
   if (!future.valid()) future = std::async(std::launch::async, std::move(make));
@@ -89,8 +89,7 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
   reached.blocks = reinterpret_cast<uintptr_t>(node_->segment().data());
   reached.piece_bytes = piece_bytes_;
   bool registering = false;
-  // add_keys adds one NIC's RDMA remote keys (rkeys) to the reply. Old clients expect a single key
-  // for the whole pool, so for them it also returns that key.
+  // add_keys adds one NIC's RDMA remote keys to the reply.
   const auto add_keys = [&](Port& port, const std::shared_ptr<Fabric>& fabric) {
     const Regions* const regions = when_made(in_pieces ? port.pieces : port.whole,
                                              [=, this] { return lend(*fabric, in_pieces); });
@@ -98,6 +97,7 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
     std::vector<std::string>& keys = reached.pieces.emplace_back().keys;
     for (size_t i = 0; regions != nullptr && i < regions->size(); ++i)
       keys.push_back((*regions)[i]->key());
+    // Old clients expect a single remote key for the whole pool.
     return in_pieces || keys.empty() ? "" : keys.front();
   };
   if (by_nic && !nics_.empty()) {
@@ -115,6 +115,8 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
     reached.address = general->fabric->address();
     reached.key = add_keys(ports_.back(), general->fabric);
   }
+  // While the pool is being registered, old clients must wait. Newer clients get the addresses now,
+  // and ask for the remote keys later.
   if (registering && !in_pieces) return std::nullopt;
   if (registering) reached.pieces.clear();
   return reached;

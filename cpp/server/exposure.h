@@ -29,20 +29,19 @@ namespace kvstore {
 
 class Exposure {
  public:
-  // Opens the RDMA NICs. The pool is registered with them in the background, once its pages are
-  // faulted in. On failure, returns null and sets `error`.
+  // Opens the RDMA NICs, and starts registering the pool with them in the background. On failure,
+  // returns null and sets `error`.
   static std::shared_ptr<Exposure> open(std::shared_ptr<Node> node, std::string* error);
   ~Exposure();
   Exposure(const Exposure&) = delete;
   Exposure& operator=(const Exposure&) = delete;
 
   const Fabrics& nics() const { return nics_; }  // Returns the node's RDMA NICs, if any.
-  // Returns the UCX context of the NIC with this index. An out-of-range index selects the fallback
-  // context, which is null until it has been opened.
+  // Returns the UCX context of this NIC. If there is no such NIC, returns the node's fallback
+  // context, or null if that is not open yet.
   std::shared_ptr<Fabric> fabric(uint8_t nic);
-  // Returns the UCX addresses and remote keys with which a client can read the pool. A result of
-  // nullopt means that setup is still running in the background, and the caller must retry. With
-  // in_pieces=true, the addresses are returned early, without keys, while the pool is registering.
+  // Returns the UCX addresses and remote keys that a client needs to read the pool. Until setup is
+  // complete, the result is nullopt or has no keys, and the client must ask again.
   std::optional<wire::Reached> reach(bool by_nic, bool in_pieces);
 
   // num_probes is the number of RDMA connection tests that clients are running right now.
@@ -69,11 +68,10 @@ class Exposure {
   const uint64_t piece_bytes_;
   std::atomic<bool> ending_{false};
   std::mutex mutex_;  // mutex_ guards the fields below.
-  // general_ is a fallback UCX context for clients that have no RDMA NIC or run kvstore 0.2. Each
-  // context must register the whole pool, so a node with RDMA NICs opens this one only on demand.
+  // general_ is a fallback UCX context for clients without RDMA, and for kvstore 0.2 clients. An
+  // RDMA node opens it only on demand, to avoid registering the pool once more.
   std::shared_future<Opened> general_;
-  // ports_[i] holds the memory registered with NIC i. One extra entry at the end serves the
-  // fallback UCX context.
+  // ports_[i] holds the memory registered with NIC i. An extra entry at the end is for general_.
   std::vector<Port> ports_;
 };
 

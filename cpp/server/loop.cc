@@ -21,8 +21,8 @@ constexpr Nanos kSpin = kMillisecond / 20;
 constexpr int kParkedPause = 1;  // Waiting requests are retried at this interval, in milliseconds.
 // Epoll id 0 is the wake-up event, and the listeners' ids start at 1.
 constexpr uint64_t kWakeId = 0;
-// Epoll also reports when a local client's process exits. The ids of those events start at
-// kFirstWatch. Connection ids start at 1 << 32.
+// Epoll ids from kFirstWatch upward are used to watch local clients' processes. Ids from 1 << 32
+// upward are used for connections.
 constexpr uint64_t kFirstWatch = uint64_t{1} << 31;
 
 uint32_t interest(Connection::Wants wants) {

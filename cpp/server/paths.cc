@@ -9,8 +9,8 @@ void Trails::opened(uint64_t connection) {
   open_[connection] = std::nullopt;
 }
 
-// A destructor calls this method, so it must not throw. If memory runs out, the record of the
-// connection's last request is dropped.
+// Records a closed connection's last request, if memory allows. A destructor calls this method, so
+// it must not throw.
 void Trails::ended(uint64_t connection, wire::Severed last) {
   const std::lock_guard lock(mutex_);
   if (open_.erase(connection) == 0) return;

@@ -31,16 +31,15 @@ class Trails {
   void opened(uint64_t connection);
   void ended(uint64_t connection, wire::Severed last);
   void sever(const wire::Sever& message);
-  // A client that abandons a connection in a failover says which reply it received last. Returns
-  // that reply's request id, or nullopt if the connection has not been abandoned.
+  // If the client has abandoned this connection, returns the id of the last reply that it received.
+  // Otherwise returns nullopt.
   std::optional<uint64_t> severed(uint64_t connection) const;
   // Returns the last request served on a closed connection, or nullopt while it is still open.
   std::optional<wire::Severed> outcome(uint64_t connection) const;
 
  private:
   mutable std::mutex mutex_;  // mutex_ guards the fields below.
-  // open_ has one entry per open connection, initially nullopt. When the client abandons a
-  // connection, its entry gets the id of the last reply that the client received.
+  // open_ maps each open connection to the value that severed() returns for it.
   std::map<uint64_t, std::optional<uint64_t>> open_;
   size_t kept_bytes_ = 0;
   // Only the most recently closed connections are remembered.

@@ -11,8 +11,8 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kTenantsNamespacesMax = 4096, kTenantsPartSizesMax = 32;
-// A tenant may use only a limited number of namespaces per day. Restarting the count each day is
-// safe, because idle namespaces expire and free most of their state.
+// The limit on a tenant's namespaces resets every day. Old namespaces cost little, because they
+// expire when idle.
 constexpr Nanos kNamespacesPeriod = 86'400'000 * kMillisecond;
 
 bool dead(const PeerProcess& process) {
@@ -58,8 +58,8 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
     const std::shared_ptr<Peer> known = at->second;
     const bool same =
         known->id == hello.session && known->digest == digest && known->tenant == hello.tenant;
-    // Only the original process may resume a shared-memory session, because the server frees the
-    // session's pool memory when that process dies.
+    // A shared-memory session is tied to one client process, and is freed when that process dies.
+    // No other process may resume the session.
     if (same && known->maps_memory && maps_memory && known->process.is(process) &&
         !dead(known->process)) {
       known->control = connection;
@@ -117,8 +117,8 @@ bool Peers::lost(Peer& peer, uint64_t connection) {
     peer.control = 0;
     peer.service->lost();
   }
-  // A session outlives its main (control) connection if the client still uses shared memory. So
-  // whenever any connection closes, check whether the session can now end.
+  // End the session if its control connection is gone and the client has finished using shared
+  // memory.
   if (peer.over.load() || peer.control != 0) return false;
   if (peer.maps_memory && !dead(peer.process) && !peer.service->end_if_idle()) return false;
   end(peer);

@@ -76,8 +76,8 @@ class Peers {
   std::shared_ptr<Peer> join(const Id& name);  // Returns the session with this id, or null.
   // Records that one of the peer's connections has closed. Returns true if that ends the session.
   bool lost(Peer& peer, uint64_t connection);
-  // Called when a client fails over from connection `from` to connection `to`. If `from` was the
-  // session's main (control) connection, `to` takes over that role and the result is true.
+  // Replaces the session's control connection in a failover. Returns false if `from` is not the
+  // current control connection.
   bool move_control(Peer& peer, uint64_t from, uint64_t to);
   void died(Peer& peer);  // Ends the session of a client whose process has died.
   void end_all();
@@ -87,21 +87,21 @@ class Peers {
  private:
   void end(Peer& peer);
 
-  // The server has fixed-size tables of namespaces and of part sizes (bytes per checksum). One
-  // tenant must not fill these tables, so this struct tracks the entries that a tenant has used.
+  // This struct lists the namespaces and part sizes (bytes per checksum) that a tenant has used.
+  // Both are limited, so that one tenant cannot fill the server's fixed-size tables.
   struct Names {
     std::set<std::string> digests;
     std::set<uint64_t> part_sizes;
-    Nanos since = 0;  // `since` is when the tenant's daily count of namespaces last restarted.
+    Nanos since = 0;  // The tenant's daily namespace limit was last reset at this time.
   };
-  // A tenant may use only a limited number of namespaces and part sizes (bytes per checksum).
-  // Counts a new client against both limits, or returns false if it would exceed one.
+  // Records a new client's namespace and part size. Returns false if its tenant would have too many
+  // of either.
   // REQUIRES: mutex_ is held.
   bool may_name(const wire::Hello& hello, const std::string& digest);
 
   const OpenService open_;
-  mutable std::mutex mutex_;
-  // mutex_ guards both maps. The key of peers_ is the high half of the session id.
+  mutable std::mutex mutex_;  // mutex_ guards the two maps below.
+  // peers_ is keyed by the high 64 bits of the session id.
   std::unordered_map<uint64_t, std::shared_ptr<Peer>> peers_;
   std::unordered_map<std::string, Names> tenants_;
 };
