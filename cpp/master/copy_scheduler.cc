@@ -73,9 +73,8 @@ void CopyScheduler::on_event(Member& member, Members::Event event) {
     on_loss(!copies.drain.is_whole || copies.drain.progress.stage != wire::DrainStage::kDone);
 }
 
-// A node has left or failed, so this makes the remaining nodes scan for under-replicated blocks.
-// If `repairs` is false, those blocks are counted but not copied. Pass false if the node copied its
-// blocks elsewhere before it left.
+// Schedules a scan for under-replicated blocks after a node has left or failed. If the node was
+// fully drained, pass `repairs` = false. The scan then only counts such blocks.
 void CopyScheduler::on_loss(bool repairs) {
   for (Away& away : away_) away.needs_repair |= repairs;
   for (const auto& [number, member] : members_.table()) {
@@ -93,15 +92,15 @@ void CopyScheduler::on_destination(Member& member) {
       if (other->copies.drain.progress.stage != wire::DrainStage::kRunning) drain_again(*other);
     } else if (other.get() == &member || other->copies.num_under_replicated > 0 ||
                other->node.version < 4) {
-      // Always scan a node older than wire version 4. It does not report block accesses, so only a
-      // scan can find its under-replicated blocks.
+      // Before wire version 4, nodes do not report block accesses. A scan is then the only way to
+      // find their under-replicated blocks.
       scan_soon(*other, true);
     }
   }
 }
 
-// A node keeps its blocks across a warm restart, so the cluster usually needs no repair afterwards.
-// A needless repair would bring back replicas that full nodes have evicted on purpose.
+// A warm restart loses no blocks, so it normally triggers no re-replication. Re-replicating anyway
+// would bring back replicas that were evicted on purpose.
 void CopyScheduler::note_restart(Member& member, const wire::Restart& restart, uint64_t id,
                                  Nanos now) {
   MemberCopies& copies = member.copies;
@@ -193,7 +192,8 @@ wire::CopyInstructions CopyScheduler::exchange(Member& member, const wire::CopyD
   return instructions;
 }
 
-// Records the drain state, finished copy orders and block accesses from a node's report.
+// Reads three things from a node's report: its drain state, its copy results and its block
+// accesses.
 void CopyScheduler::note_progress(Member& member, const wire::CopyDelta& delta, Nanos now) {
   MemberCopies& copies = member.copies;
   const bool was_destination = member.is_destination();
@@ -269,9 +269,8 @@ void CopyScheduler::note_drain(Member& member, const wire::CopyDelta& delta) {
   orders_.fail_all_to(member);
 }
 
-// Handles the block accesses that a node has reported. The other nodes that hold those blocks are
-// told, so that their replicas also count as recently used. The leader also queues a copy of each
-// block that has too few replicas.
+// Forwards each block access to the other nodes that hold the block, so that all replicas count as
+// recently used. If the block has too few replicas, the leader also queues a copy.
 void CopyScheduler::take_accesses(Member& member, const wire::CopyDelta& delta,
                                   std::optional<Nanos> repairs_at) {
   if (delta.used.empty()) return;
@@ -294,8 +293,8 @@ void CopyScheduler::take_accesses(Member& member, const wire::CopyDelta& delta,
                       was_lost ? CopyReason::kRepair : CopyReason::kRequest});
   }
   std::deque<UnderReplicatedBlock>& queue = copies.queue.blocks;
-  // A large repair could fill the copy queue and leave no room for these recently used blocks. So
-  // the blocks that await repair do not count towards the queue's limit.
+  // Raise the queue's limit by the number of blocks that await repair. Otherwise a large repair
+  // would leave no room for recently used blocks.
   if (queue.size() < kQueuedKeysMax + copies.num_under_replicated) {
     queue.insert(queue.begin(), wanted.begin(), wanted.end());
   } else if (!member.drains()) {
@@ -336,8 +335,8 @@ void CopyScheduler::recheck(std::span<const BlockKey> keys) {
     counted.owner = (*next)->node.number;
     ++(*next)->copies.num_under_replicated;
     if (*next != owner && !(*next)->drains())
-      // A different node is now responsible for re-replicating this block, but does not have it in
-      // its copy queue. Schedule a scan of that node's blocks, which will queue the block.
+      // The block must now be copied from a different node. Scanning that node adds the block to
+      // its copy queue.
       scan_soon(**next, true);
   }
 }

@@ -11,12 +11,13 @@
 //   3. When node C next reports, the reply tells C to fetch K from A.
 //   4. C fetches K. It reports the new block first, and then that the copy is done.
 //
-// A block is not copied if it is so old that every node would evict it at once. It still counts as
-// under-replicated until it has all its replicas or is gone. Evicting a replica does not trigger a
-// copy.
+// If every destination would evict an old block at once, the scheduler does not copy it. The block
+// still counts as under-replicated.
 //
-// Draining a node takes one or more rounds. Each round counts the blocks that still need a replica
-// elsewhere, and then copies those that earlier rounds did not cover.
+// Evicting a replica does not trigger a copy.
+//
+// A node is drained in rounds. Each round first counts the blocks that need a replica elsewhere,
+// and then copies them. It skips the blocks that an earlier round has handled.
 //
 // The scheduler persists nothing. A new leader rebuilds the state by scanning every node's blocks.
 //
@@ -40,9 +41,10 @@ class CopyScheduler {
   // ---- membership
   void on_event(Member& member, Members::Event event);
   void tick(Nanos now);
-  // Tracks a node that is restarting and expects to keep its blocks. Those blocks still count as
-  // replicas until the node returns or times out. `id` is the node's disk_id.
-  // Call this for each report, before exchange() or observe().
+  // Tracks a node's warm restart. The node's blocks still count as replicas until it returns or
+  // times out.
+  //
+  // Call this for each report, before exchange() or observe(). `id` is the node's disk_id.
   void note_restart(Member& member, const wire::Restart& restart, uint64_t id, Nanos now);
   void give_up_restart(const Member& member);
   bool any_restarts() const { return !away_.empty(); }
@@ -52,9 +54,8 @@ class CopyScheduler {
   // means that the index has the blocks of every node.
   wire::CopyInstructions exchange(Member& member, const wire::CopyDelta& delta, bool settled,
                                   Nanos now);
-  // Handles a node's report at a standby master, which neither repairs blocks nor drains nodes. The
-  // reply tells the node to make the copies that clients have requested. It also says which of the
-  // node's blocks were used on other nodes.
+  // A standby master calls this instead of exchange(). It starts no repairs or drains. It only
+  // forwards block accesses and the clients' copy requests.
   wire::CopyInstructions observe(Member& member, const wire::CopyDelta& delta);
   // Starts a term as leader: drops all work in progress, and schedules a scan of every node.
   void begin_term();
@@ -70,8 +71,7 @@ class CopyScheduler {
     std::string address;
     uint64_t id = 0;
     Nanos until = 0;
-    // If set, some blocks may still lack replicas after this node has restarted. The master then
-    // scans the cluster for such blocks.
+    // If set, the master scans the cluster for under-replicated blocks once this node is back.
     bool needs_repair = false;
   };
   struct Replicas {

@@ -20,8 +20,8 @@ class DestinationChooser {
   DestinationChooser(const MemberTable& peers, uint64_t salt, bool once = false)
       : all_(peers), salt_(salt), once_(once) {}
 
-  // Returns the best node to copy the block to, or null if there is none. An old block is not sent
-  // to a full node that would evict it right away.
+  // Returns the best destination for the block, or null if there is none. A node is skipped if it
+  // would evict the block right away.
   template <class Fits>
   Member* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Nodes& holders,
                  Fits&& fits) {
@@ -45,8 +45,7 @@ class DestinationChooser {
         best = peer;
         best_rank = {beside, evicts};
       }
-      // Stop once no remaining candidate can beat this one. The list puts full nodes last, so after
-      // the first full node, all others are full too.
+      // Stop early if no later node can be better. This relies on `order_` listing full nodes last.
       if (!beside && (!evicts || load.free_bytes == 0)) break;
     }
     return best;
@@ -55,8 +54,8 @@ class DestinationChooser {
  private:
   static constexpr size_t kChunkKeys = 256;
   static Nanos age_kept(const NodeLoad& load) { return std::max(load.eviction_age, load.ssd_age); }
-  // Returns how many bytes a node can receive without evicting. An eighth of its free space is set
-  // aside for allocation overhead and for the node's free-space reserve.
+  // Returns how many bytes a node can receive without evicting. Only 7/8 of its free space counts,
+  // because allocation has overhead and the node keeps a reserve.
   static uint64_t room_of(const Member& peer) {
     const uint64_t room = peer.state.load.free_bytes / 8 * 7;
     return room - std::min(room, peer.orders.bytes_in);
@@ -82,7 +81,7 @@ class DestinationChooser {
   }
 
   const MemberTable& all_;
-  // The salt seeds the ranking of nodes, so that the retry of a failed copy picks other nodes.
+  // The salt randomises the ranking of nodes. A retry uses a new salt to get different nodes.
   const uint64_t salt_;
   const bool once_;
   Nodes order_;

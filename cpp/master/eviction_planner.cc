@@ -5,13 +5,12 @@
 namespace kvstore {
 namespace {
 
-// To stay short, one exchange() call processes about this many blocks of queued prompts at most.
-// The same limit applies to the blocks that it picks for eviction. A block with more than 8 TP
-// shards counts as several (see work_for()).
+// This limit keeps exchange() short. One call processes up to about this many prompt blocks, and
+// marks up to as many blocks for eviction. work_for() gives extra weight to blocks with TP > 8.
 constexpr size_t kWorkPerExchange = 16384;
 constexpr Nanos kUpkeepPause = 100 * kMillisecond;
-// A tenant counts as full once it uses the fraction kAtQuota of its quota. It stays full until its
-// usage drops below kBelowQuota, so that the state does not flap.
+// A tenant counts as full once it uses 13/16 of its quota. To avoid flapping, it stays full until
+// it uses less than half.
 constexpr double kAtQuota = 13.0 / 16, kBelowQuota = 0.5;
 
 void count_coming(MemberHints& node) {
@@ -24,8 +23,8 @@ void leave_plan(MemberHints& node) {
   count_coming(node);
 }
 
-// Queues an eviction hint. If the queue is full, the hint is dropped, and the node falls back to
-// LRU for that block.
+// Queues a hint that tells the node to keep a block (`retain`) or to evict it first. If the queue
+// is full, the hint is dropped and the node uses LRU for that block.
 void send(MemberHints& node, const BlockKey& key, bool retain) {
   if (node.capacity_bytes == 0 || node.unsent.size() == wire::kHintsMax) return;
   node.unsent.push_back({key, retain});
@@ -36,8 +35,8 @@ void send(MemberHints& node, const BlockKey& key, bool retain) {
 
 }  // namespace
 
-// Sets `whole` on each prompt whose last block is cached. Only leaders older than wire version 4
-// read that flag.
+// A prompt's `whole` flag says that its last block is cached. We set it only for compatibility with
+// masters before wire version 4.
 std::vector<wire::Prompt> EvictionPlanner::take_prompts() {
   std::vector<wire::Prompt> prompts = prompts_.take_all();
   for (wire::Prompt& prompt : prompts)
@@ -83,8 +82,8 @@ Plan::Tenant EvictionPlanner::tenant_named(const std::string& name) {
   return tenants_.try_emplace(name, static_cast<Plan::Tenant>(tenants_.size() + 1)).first->second;
 }
 
-// Marks the tenants that have reached their quota, so that they evict their own blocks rather than
-// other tenants'. The SSD quota applies if there is an SSD tier, and the DRAM quota otherwise.
+// Marks the tenants that have reached their quota. Such a tenant must evict its own blocks to make
+// room for new ones.
 void EvictionPlanner::follow_quotas() {
   std::set<Plan::Tenant> at_quota;
   for (const wire::Quota& quota : tenancy_.quotas().value_or(std::vector<wire::Quota>{})) {

@@ -2,9 +2,8 @@
 // whole prompts, but each node sees only some of a prompt's blocks. So the leading master watches
 // the clients' prefix lookups, and tells each node which blocks to keep and which to evict first.
 //
-// The master marks the least useful blocks as "evict first", but a node drops them only when it
-// needs space. Clients send their puts to the nodes that hold marked blocks, so that new blocks
-// replace the marked ones (eviction/planned_order.h).
+// The master marks the least useful blocks as "evict first". A node keeps them until it needs
+// space. New puts are directed to nodes with marked blocks (eviction/planned_order.h).
 //
 // All methods are thread-safe. A client's prefix lookup only adds its keys to a queue, and each
 // exchange() call processes a limited number of them. The class reads no clock: callers pass `now`.
@@ -48,7 +47,7 @@ class EvictionPlanner final : public Plan::Store {
   std::mutex mutex_;
   // mutex_ guards the fields below.
   const MemberTable* members_ = nullptr;  // The pointer is valid only during exchange().
-  // These capacities are summed over the nodes that accept eviction hints.
+  // These capacities are summed over the nodes that follow the master's eviction plan.
   uint64_t dram_bytes_ = 0, ssd_bytes_ = 0;
   Nanos upkeep_at_ = 0;
   std::map<std::string, Plan::Tenant> tenants_;

@@ -21,7 +21,7 @@ class ClusterHoldings final : public Holdings {
   bool holds_all_shards(const BlockKey& key, uint16_t ranks) const;
   bool is_away(const BlockKey& key) const override;
   bool any_silent() const { return members_.any_suspect(); }
-  // Returns true if none of these nodes is still reporting to the master.
+  // Returns true if all these nodes have stopped reporting to the master.
   bool are_silent(std::span<const NodeNumber> nodes) const;
 
  private:

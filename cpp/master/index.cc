@@ -249,8 +249,8 @@ void Index::prefetch_replicas(uint64_t hashed, const BlockKey& key) const {
   __builtin_prefetch(replicas + 7);
 }
 
-// Calls use(i, hash of key i) for each key in order, until it returns false. Meanwhile it
-// prefetches the tables, entries and heap-allocated replica lists of later keys.
+// Calls use(i, hash) for each key in order, while prefetching for later keys. Stops when `use`
+// returns false.
 template <class KeyOf, class Use>
 void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
   std::array<uint64_t, 2 * kAhead> hashes;
@@ -268,8 +268,8 @@ void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
   }
 }
 
-// Checks whether lookups may use this replica. If so, the result identifies its node; otherwise it
-// is null. Stale replicas are never usable. Set `hidden_too` to allow those on restarting nodes.
+// Returns null if the replica is stale or hidden. A replica is hidden while its node restarts. Set
+// `hidden_too` to accept hidden replicas.
 const Index::IncarnationState* Index::visible(const ShardReplica& replica, bool hidden_too) const {
   const IncarnationState& of = state_of(replica.incarnation);
   const bool shown = of.live.load(std::memory_order_acquire) &&
@@ -363,7 +363,7 @@ uint16_t Index::writer_of(const Entry& entry, const WritersWanted& wanted,
   const size_t known = holders->size();
   for (const uint16_t size : wanted.sizes) {
     uint64_t ranks = 0;
-    // If consecutive shards are on the same node, `last` lets the loop check that node only once.
+    // Remember the previous shard's node, to avoid checking the same node twice in a row.
     std::optional<NodeNumber> last;
     for (const ShardReplica& replica : entry.replicas.all()) {
       const IncarnationState* const of = replica.world_size == size ? visible(replica) : nullptr;
@@ -449,7 +449,7 @@ bool Index::sweep() {
     }
     if (steps % kSweepStep != 0) continue;
     lock.unlock();
-    // Sleeping gives threads that wait for the lock time to wake up and take it.
+    // Sleep briefly, so that waiting threads can take the lock.
     std::this_thread::sleep_for(kSweepPause);
     lock.lock();
   }

@@ -2,9 +2,9 @@
 // rebuilds from the nodes' reports. All shards of a block share one entry, whatever their rank and
 // tensor-parallel size.
 //
-// When a node leaves or resends its block list, many replicas in the index become stale at once. To
-// invalidate them cheaply, the index tags each replica with a group id, called an *incarnation*.
-// Each group covers one partition (stripe) of one node's block table.
+// When a node leaves or resends its block list, all its replicas must be invalidated. To make that
+// cheap, the index groups replicas by node and by stripe (a partition of the node's keys). Such a
+// group is called an *incarnation*.
 //
 // The index adds and invalidates a node's replicas in groups:
 //   1. begin() creates a group.
@@ -37,7 +37,7 @@ namespace kvstore {
 
 using NodeNumber = uint32_t;  // A master numbers its nodes, and never reuses a number.
 
-// A NodeRun gives the number of leading blocks of a request that one node holds.
+// A NodeRun is the length of the prefix that one node has cached, in blocks.
 struct NodeRun {
   NodeNumber node = 0;
   uint32_t blocks = 0;
@@ -70,8 +70,8 @@ class Index {
   Index& operator=(const Index&) = delete;
 
   static constexpr Incarnation kNone = ShardReplica::kNoIncarnation;
-  // Returns a new id with which to tag the blocks that `node` reports, or kNone if no ids are left.
-  // Calling end(id) later invalidates all those index entries at once.
+  // Creates an empty group of replicas for `node`. Returns the group's id, or kNone if no ids are
+  // left. end(id) later invalidates the whole group.
   Incarnation begin(NodeNumber node);
   void end(Incarnation incarnation);
   void expire_node(NodeNumber node);
@@ -98,24 +98,23 @@ class Index {
     std::span<const NodeNumber> without;  // The search ignores these nodes.
     bool run = false;                     // If set, the search stops at the first missing block.
   };
-  // A block may have been stored by engines of different tensor-parallel (TP) sizes. For each
-  // keys[i], this finds the first size in `wanted.sizes` whose shards are all cached. It stores the
-  // size in writers[i], or 0 on a miss. It adds the nodes that hold those shards to `holders`.
+  // Finds the tensor-parallel (TP) size at which each block is cached. writers[i] receives the
+  // first size in `wanted.sizes` that has all its shards, or 0 on a miss. `holders` receives the
+  // nodes that store those shards.
   void find_writers(std::span<const BlockKey> keys, const WritersWanted& wanted,
                     std::span<uint16_t> writers, std::vector<NodeNumber>* holders) const;
   // Returns true if the key is in the index but cannot be read, because its replicas are all stale
   // or on restarting nodes.
   bool is_lost(const BlockKey& key) const;
-  // Returns how many leading keys each node holds, longest prefix first. Nodes that lack the first
-  // key are left out.
+  // Returns the nodes that hold a prefix of `keys`, with the longest prefix first.
   std::vector<NodeRun> match(std::span<const BlockKey> keys) const;
 
   // To enumerate the index, call list() for each table number below kTables.
   static constexpr size_t kTables = 1024;
   std::vector<std::pair<BlockKey, Holders>> list(size_t table) const;
 
-  // Removes the stale replicas from the next table. Returns true after the last table, or at once
-  // if nothing is stale. Only one thread may call this at a time.
+  // Removes stale replicas from the index, one hash table per call. Returns true when the pass is
+  // finished or nothing is stale. Only one thread may call this at a time.
   bool sweep();
   IndexUsage usage() const;
 

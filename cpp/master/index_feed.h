@@ -27,8 +27,9 @@ class IndexFeed {
   explicit IndexFeed(Index& index) : index_(index) {}
 
   enum class Applied : uint8_t { kYes, kUnknownNode, kNeedsResync };
-  // Applies a node's report to the index, in one batch to allow prefetching. `join` identifies the
-  // connection that carried the report. A report from an old connection is refused.
+  // Applies a node's report to the index, in one batch to allow prefetching. The report is refused
+  // if `join` shows that it came over an old connection.
+  //
   // REQUIRES: every delta.stripe < kStripes, and `begins` is set at most once per stripe.
   Applied apply(Member& member, std::span<const StripeDelta> deltas, uint64_t join);
   // Hides a restarting node's blocks from lookups. CopyScheduler removes them from the index later.

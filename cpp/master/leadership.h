@@ -51,8 +51,8 @@ class Leadership {
   void set_behind(bool behind) { behind_.store(behind); }
   bool behind() const { return behind_.load(); }
   Nanos settles_in(Nanos now) const { return std::max<Nanos>(0, settles_at_.load() - now); }
-  // Returns true if this master should know all nodes by now. That is not the case just after it
-  // starts or resumes from a freeze, or if another master reaches more nodes.
+  // Returns true once all nodes have had time to join this master. The wait starts again after the
+  // process is paused. The result is always false while behind() is true.
   bool settled(Nanos now) const {
     return now > settles_at_.load() && now < awake_until_.load() && !behind();
   }

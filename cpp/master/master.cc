@@ -21,8 +21,8 @@ Master::Master(uint64_t seed, const SilenceLimits& limits, Nanos now)
 void Master::on_event(Member& member, Members::Event event) {
   using enum Members::Event;
   tenancy.set_counted(member, event != kGone && !member.node.suspect);
-  // When a node becomes unresponsive, other nodes take over counting its under-replicated blocks.
-  // Reset its own count, so that no block is counted twice.
+  // An unresponsive node's under-replicated blocks will be counted on other nodes. Reset its count
+  // to avoid counting them twice.
   if (event == kSuspect) member.state.under_replicated_blocks = 0;
   if (event == kSuspect) complaints.on_silence(member.node.epoch);
   if (event == kGone) {
@@ -37,8 +37,8 @@ std::optional<Master::Joined> Master::join(const wire::Join& join, Nanos now,
   const auto lock = members_.lock();
   Joined joined;
   Member* const member = registry.join(join, now, &joined.reply);
-  // The node was not admitted. If its disks are outdated or cloned, reply with that reason. Nodes
-  // older than wire version 5 cannot decode such a reply, so they get none.
+  // If the node was refused because of an outdated or cloned disk, tell it why. That reply needs
+  // wire version 5 or later.
   if (member == nullptr) {
     const bool is_refused = !joined.reply.outdated.empty() || !joined.reply.twin.empty();
     return is_refused && join.self.version >= 5 ? std::optional(joined) : std::nullopt;
@@ -71,8 +71,8 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   auto lock = members_.lock();
   for (const NodeNumber number : members_.tick(now)) {
     const Member& member = *members_.find(number);
-    // This node has timed out, but a standby master cannot tell whether its own network is at
-    // fault. So only the leader may remove the node from the persisted node list.
+    // Only the leader removes a timed-out node from the persisted list. On a standby master, the
+    // timeout might be caused by the standby's own network.
     if (!leadership.state(now).leads &&
         registry.member_records().find(member.node.epoch) != nullptr)
       continue;
@@ -81,8 +81,8 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   }
   registry.tick(leadership.state(now).leads, now);
   copies_.tick(now);
-  // Expire idle namespaces only if all nodes have wire version 2 or later. Other nodes do not
-  // report usage per namespace, so a namespace in use could look idle.
+  // Before wire version 2, nodes do not report which namespaces are in use. With such a node, a
+  // busy namespace could look idle, so do not expire any.
   if (std::ranges::all_of(members_.table(),
                           [](const auto& row) { return row.second->node.version >= 2; })) {
     const auto may_be_held = [this](const std::string& digest) {
@@ -199,8 +199,8 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   } else if (feed_.apply(*member, deltas, join) != IndexFeed::Applied::kYes) {
     return reply;
   }
-  // The reply tells the node whether this master's namespace versions are up to date. Read that
-  // flag before the versions themselves, or stale versions could be sent as up to date.
+  // Read `knows_versions` before reading the namespace versions. In the opposite order, the reply
+  // could label stale versions as up to date.
   const Leadership::State state = leadership.state(now);
   reply.term = state.term;
   reply.leads = state.leads;
@@ -286,9 +286,8 @@ void Master::relay(const wire::Report& report, uint16_t version, wire::Reported*
     other_masters.add(matches, version, now);
     hit_stats.curve.hear(matches.samples, now);
   }
-  // The leader plans evictions, so it must hear of each prompt before the prompt is fully stored. A
-  // standby master therefore adds its new prompts to every reply, and the node passes them to the
-  // leader.
+  // To plan evictions, the leader needs to see each prompt early, before all its blocks are stored.
+  // So a standby master forwards new prompts right away, through the node that is reporting.
   if (reply->leads) {
     for (const wire::Prompt& prompt : report.prompts) evictions.add(prompt, now);
   } else if (report.planned_bytes > 0) {

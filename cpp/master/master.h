@@ -40,8 +40,8 @@ struct MemberStatus {
   bool slow = false;  // A node is slow if a client of any master has recently reported it as slow.
   bool restarting = false;
   std::optional<uint64_t> revocations_seen;
-  // `absent` is true if the node is marked as offline. `can_be_owed` is true if clients' remove
-  // requests can be queued for this node while it is offline.
+  // `absent` is true if the node is marked as offline. `can_be_owed` is true if the master can
+  // queue removals for the node and deliver them later.
   bool absent = false, can_be_owed = false;
   std::string release{};
   uint32_t disks_full = 0;
@@ -61,7 +61,7 @@ class Master {
   // treats the node as running until the `connection` pointer expires.
   std::optional<Joined> join(const wire::Join& join, Nanos now,
                              std::weak_ptr<const void> connection = {});
-  // Sets this master's addresses, which joining nodes receive for failover.
+  // Sets this master's addresses. Nodes receive them when they join, and use them for failover.
   void set_paths(std::vector<std::string> paths);
   void forget(NodeNumber number);  // Removes a member and all blocks that it has reported.
   // Detects nodes that have stopped reporting, and removes stale index entries. Returns the nodes
@@ -78,8 +78,8 @@ class Master {
   bool has_all_reports() const { return members_.all_reported(); }
   void note_slow(std::span<const NodeNumber> nodes, Nanos now);
   void note_complaints(wire::Complaints said, Nanos now);
-  // A client that removes or overwrites a block must reach every node. This tells the client, in
-  // `located`, whether the master's node list is complete and which nodes are offline.
+  // Tells a client whether the node list is complete, and which nodes are offline. The client needs
+  // this because a removal or an overwrite must reach every node.
   void describe_membership(const std::string& digest, wire::Located* located, Nanos now) const;
   // Returns the nodes on which a client on `host` would store a prompt's blocks. `key` is the
   // prompt's first uncached block.
@@ -100,9 +100,8 @@ class Master {
   wire::Replicating replicate(const wire::Replicate& request, Nanos now);
   void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
   std::shared_ptr<Follower> follow() { return feed_.follow(); }
-  // Returns the hit statistics of all masters, or only of this master if `own` is true. The result
-  // may include tenants other than `tenant`, because the other masters' data is unfiltered. The
-  // caller must remove those tenants.
+  // Returns the hit statistics of all masters, or only of this master if `own` is true. Data from
+  // other masters is not filtered by `tenant`, so the caller must filter it.
   wire::HitStatsReply read_hit_stats(bool own, Nanos now, const std::string& tenant = {}) const;
   OtherMasters::Counts matched_in_cluster(Nanos now) const;
   OtherMasters::Counts matched_here() const;

@@ -59,11 +59,11 @@ struct MemberCopies {
   // which cannot take part in copies.
   bool known = false;
   bool restarts = false, restoring = false;
-  // `resumes` is true while this process takes over from its predecessor in a warm restart.
+  // `resumes` is true while the node is coming back from a warm restart.
   bool resumes = false;
   uint64_t hot_room_bytes = 0;
-  // `used_elsewhere` lists this node's blocks whose replicas were just used on other nodes. The
-  // master sends the list in its next reply.
+  // `used_elsewhere` lists blocks that were just used on other nodes and are also stored on this
+  // one. The master sends the list to this node in its next reply.
   std::vector<wire::UsedBlock> used_elsewhere;
 
   enum class Pass : uint8_t { kNone, kRecount, kRepair, kDrainCount, kDrainCopy, kDryRun };
@@ -71,8 +71,8 @@ struct MemberCopies {
     Pass pass = Pass::kNone;
     uint64_t number = 0;
     Nanos began = 0;
-    // `count` holds the scan's running totals, such as how many blocks a draining node must still
-    // copy elsewhere (count.young).
+    // `count` holds the scan's running totals. For example, `count.young` is the number of blocks
+    // that a draining node must still copy.
     wire::DryRun count{};
   } scan;
   Nanos scan_due = kNever;
@@ -110,8 +110,8 @@ struct MemberRecord {
   std::vector<uint64_t> storage;
   // `positions` maps each disk's id to the last journal transaction that the node reported for it.
   std::map<uint64_t, DiskPosition> positions;
-  // `unchecked` is a Join request that still needs validation, because the master could not read
-  // its state store when the node joined.
+  // If a node joins while the state store is unreadable, the master cannot validate its request.
+  // The request is kept here and validated later.
   std::optional<wire::Join> unchecked;
   // This pointer expires when the node's current connection closes.
   std::weak_ptr<const void> connection;
@@ -119,8 +119,8 @@ struct MemberRecord {
   bool has_changed = false, is_stored = false;
   // An absent node is offline and hidden from clients. If it rejoins, it gets a new Member object.
   bool is_absent = false;
-  // When a node returns, the master sends it the remove requests that it missed. `missed_sent`
-  // holds the ids of those that were sent on this connection and still await an acknowledgement.
+  // A returning node receives the removals that it missed. This set holds their ids
+  // until the node acknowledges them. It covers only the current connection.
   std::set<uint64_t> missed_sent;
 };
 
@@ -143,8 +143,8 @@ struct MemberHints {
   // The master tells the node which blocks to evict first. `num_unsent` counts the blocks queued
   // for the next reply, and `num_sent` counts those in the previous reply.
   uint64_t num_unsent = 0, num_sent = 0;
-  // `coming_bytes` estimates how many bytes the master has just marked for eviction on this node.
-  // The node's reports do not include that space yet. Reading this field needs no lock.
+  // `coming_bytes` estimates the bytes just marked for eviction, which do not yet appear in the
+  // node's reports. It may be read without a lock.
   std::atomic<uint64_t> coming_bytes{0};
 };
 
@@ -152,20 +152,20 @@ struct MemberHints {
 struct Member {
   wire::ClusterNode node;  // node.number never changes. node.version is zero for a gRPC node.
   uint64_t host = 0;       // `host` caches host_id(node.host).
-  // `state` comes from the node's latest report. Check state.load.known before using the load,
-  // which is missing before the first report and for nodes of wire version 1.
+  // `state` comes from the node's latest report. `state.load` is valid only if its `known` flag is
+  // set.
   wire::NodeState state;
   Nanos reported_at = 0;
   // `lost` is true once the node has been unresponsive long enough to trigger re-replication.
   bool lost = false;
   Nanos slow_until = 0, restarts_until = 0;
-  // `revocations_seen` is the version of the list of revoked tokens that the node has applied. It
-  // is empty for nodes older than wire version 3, which do not support revocation.
+  // The list of revoked tokens is versioned, and this is the version that the node has applied. It
+  // is nullopt if the node does not support revocation (before wire version 3).
   std::optional<uint64_t> revocations_seen;
   PolicyKind policy = PolicyKind::kLru;
   bool follows_plan = false;
   int64_t gain_ppm = 0;
-  std::string release;  // Nodes before wire version 5 do not report their release.
+  std::string release;  // Nodes report their kvstore release since wire version 5.
   uint32_t disks_full = 0;
 
   MemberStripes stripes;

@@ -12,11 +12,10 @@ namespace {
 constexpr std::string_view kRecordPrefix = "members/", kDeferralPrefix = "missed/",
                            kDiskPrefix = "disks/", kAbsentPrefix = "absent/";
 constexpr const char* kIdKey = "id";
-// Many tiny remove requests could flood the master's state store while a node is offline. So each
-// saved request counts as at least this many keys towards the node's limit (kMissedKeysMax).
+// Only kMissedKeysMax removed keys are queued for an offline node. Each request counts as at least
+// 64 keys, so that tiny requests cannot flood the state store.
 constexpr size_t kDeferralKeysMin = 64;
-// The master merges the remove requests that it saves for offline nodes. An entry with this many
-// keys or more is not merged further, because etcd limits the size of a value.
+// etcd limits the size of a value, so merge() stops growing an entry once it has this many keys.
 constexpr size_t kDeferralKeysMax = 4096;
 
 size_t weight_of(const wire::Missed& missed) {
@@ -197,8 +196,8 @@ bool MemberRecords::defer_all(uint64_t epoch, const std::string& digest, uint64_
   return !unstored_.contains(key_of(kDeferralPrefix, name));
 }
 
-// Saves a remove request for offline nodes. To keep the number of stored entries low, it merges
-// four entries of similar size into one, as an LSM tree does.
+// Stores `deferral` as a new entry. To keep the number of entries low, four entries of similar size
+// are merged into one, as in an LSM tree.
 void MemberRecords::merge(Deferral deferral) {
   const auto kind_of = [](const Deferral& of) {
     return std::tie(of.missed.digest, of.missed.unpins, of.members, of.tenant);
@@ -255,8 +254,8 @@ void MemberRecords::make_room() {
   }
 }
 
-// Clients have removed too many keys while the nodes in `members` were offline. To save space, this
-// forgets the removed keys of one namespace. The nodes must drop that whole namespace instead.
+// Called when too many removals are queued for these offline nodes. Picks one namespace, and
+// replaces its queued removals with a request to drop the whole namespace.
 void MemberRecords::coarsen(const std::map<uint64_t, size_t>& members) {
   using Space = std::pair<std::string, bool>;
   const auto space_of = [](const Deferral& of) {
@@ -308,8 +307,8 @@ void MemberRecords::drop_members(const std::function<bool(const Deferral&, uint6
   for (const Deferral& deferral : changed) put(deferral);
 }
 
-// A restarted node gets a new record, but the remove requests that it missed still refer to its old
-// record. So the old record must stay until the node has applied those requests.
+// A restarted node gets a new record, but its pending removals still refer to the old one. Keep
+// the old record until the node has applied those removals.
 void MemberRecords::tidy() {
   std::set<uint64_t> named;
   for (const auto& [name, deferral] : deferrals_)
@@ -318,8 +317,8 @@ void MemberRecords::tidy() {
   std::vector<uint64_t> needless;
   for (const auto& [epoch, record] : records_) {
     if (record.state == State::kReplaced && !named.contains(epoch)) {
-      // A new process has replaced this node. Until that fact is persisted, other masters may still
-      // save remove requests for the old node. Keep its record until then.
+      // Keep the record until its kReplaced state is persisted. Until then, other masters may still
+      // queue removals for this node.
       if (!unstored_.contains(key_of(kRecordPrefix, epoch))) needless.push_back(epoch);
     } else if (record.state == State::kReplaced
                    ? !has_storage(record.storage)
@@ -410,8 +409,8 @@ std::vector<std::string> MemberRecords::on_read(uint64_t ticket, const Stored& s
         revived.push_back(*epoch);
     }
   }
-  // The master's state was restored from a backup, which lists nodes that have probably left since.
-  // Mark those nodes as offline. Any that are still running will be registered again.
+  // Restoring a backup can bring back the records of nodes that have left. Mark those nodes as
+  // offline. If one is actually running, it will be registered again.
   for (const uint64_t epoch : revived) {
     write(key_of(kAbsentPrefix, epoch), std::nullopt);
     if (!unstored_.contains(key_of(kRecordPrefix, epoch))) forget(epoch);

@@ -12,12 +12,13 @@
 // timeout it *expires* and leaves the list. The master still remembers the last kAwayMax expired
 // nodes.
 //
-// The master saves only a limited number of remove requests for an offline node. A node that misses
-// more must drop whole namespaces when it returns, or even all its blocks.
+// The master remembers which keys were removed while a node was offline, up to a limit. Beyond that
+// limit, the returning node must drop whole namespaces, or even all its blocks.
 //
 // The master eventually forgets a node that stays offline. If that node returns, its disks are
-// emptied, because they may hold blocks that clients have removed. Each disk stores the cluster's
-// id(), so the master can tell a forgotten disk from a new one.
+// emptied, because they may hold blocks that clients have removed.
+//
+// Each disk stores the cluster's id(), so the master can tell a returning disk from a new one.
 //
 // kvstore/master/leadership.py persists this class's data as key-value pairs, in a file or in etcd
 // (the *state store*). Each sync has three steps:
@@ -25,9 +26,10 @@
 //   2. Write them, and read the whole store back.
 //   3. Pass the result to on_read().
 //
-// A change takes effect in memory before it is persisted. Two masters may overwrite each other's
-// changes to a node's record. The master that still hears from the node then writes its change
-// again. Such a conflict never makes a node miss a remove request.
+// A change takes effect in memory before it is persisted.
+//
+// Two masters may write conflicting records for the same node. The master that is still in contact
+// with the node then writes its record again. Such a conflict never loses a queued removal.
 //
 // Callers must hold Members::lock(). The class uses no clock or socket.
 #pragma once
@@ -47,13 +49,11 @@ class MemberRecords {
   // The master remembers at most this many nodes that have timed out of the cluster. It forgets the
   // oldest first.
   static constexpr size_t kAwayMax = 256;
-  // The master remembers up to kMissedKeysMax keys that clients removed while a node was offline.
-  // If there are more, the node must drop a whole namespace when it returns. The limit falls to
-  // kExpiredMemberKeysMax once the node has timed out of the cluster.
+  // The master remembers at most this many removed keys for each offline node. The second value
+  // applies once the node has timed out of the cluster.
   static constexpr size_t kMissedKeysMax = 131072, kExpiredMemberKeysMax = 16384;
-  // A node that misses too many remove requests must drop whole namespaces when it returns. This
-  // constant limits the number of such namespaces across all offline nodes. Over the limit, the
-  // node with the most namespaces must drop all its blocks instead.
+  // The master queues at most this many "drop namespace" requests, summed over all offline nodes.
+  // If there are more, the node with the most requests must drop all its blocks instead.
   static constexpr size_t kMissedNamespacesMax = 256;
   // The master remembers at most this many disks. It forgets the least recently updated disk first.
   static constexpr size_t kDisksMax = 4096;
@@ -65,8 +65,7 @@ class MemberRecords {
     // These ids identify the node's disks, and its DRAM pool if that survives restarts.
     std::vector<uint64_t> storage{};
     State state = State::kActive;
-    // A node that left more recently has a higher `order`. tidy() uses it to erase the oldest
-    // records first.
+    // A node that left more recently has a higher `order`.
     uint64_t order = 0;
     void fields(auto& c) {
       c(node.epoch)(node.address, 1024)(node.host, 1024)(node.capacity_bytes)(node.version);
@@ -85,41 +84,38 @@ class MemberRecords {
   // marked as replaced.
   void activate(Record record);
   void forget(uint64_t epoch, bool as_absent = false);
-  // A node gets a new id (epoch) each time it restarts. This returns `epoch` and the node's earlier
-  // ids that are still on record. They are recognised by a shared disk or DRAM pool.
+  // A node gets a new id (epoch) each time it restarts. Given one id, returns all the node's known
+  // ids. Two ids belong to the same node if they share a disk or DRAM pool.
   std::vector<uint64_t> with_predecessors(uint64_t epoch) const;
   bool is_absent(uint64_t epoch) const;
   // Returns true if any of these disks or DRAM pools belongs to a known node, running or offline.
-  // A process that has been replaced by a newer one does not count.
   bool has_storage(std::span<const uint64_t> storage) const;
   // Erases a node's record, so the master stops saving remove requests for it. Use this when the
   // node's blocks are gone for good.
   void erase(uint64_t epoch);
-  // Returns true once the persisted node list shows this node as running. The master rereads the
-  // whole state after each write. So by then it has also loaded every remove request that the node
-  // missed while offline.
+  // Returns true once the master has persisted this node as running and has reread the state store.
+  // At that point, the master knows every removal that the node missed while offline.
   bool is_stored(uint64_t epoch) const;
 
   // ---- the latest position of each disk (values/disk_history.h)
-  // Returns the last journal transaction that the master has recorded for a disk, even if its node
-  // has left. A disk that returns without this transaction is an outdated clone.
+  // Returns a disk's last known journal transaction, even if its node has left. The master uses it
+  // to detect an outdated clone of the disk.
   std::optional<DiskPosition> position_of(uint64_t disk) const;
   void set_position(uint64_t disk, DiskPosition position);
 
   // ---- missed removals
-  // Returns the offline nodes that would miss a remove request in the namespace `digest`. Nodes
-  // that must drop that whole namespace anyway are left out. Set `unpins` to ask about an unpin
-  // request instead.
+  // Returns the offline nodes that must be told later about a removal (or an unpin) in the
+  // namespace `digest`. A node is left out if it will drop the whole namespace anyway.
   std::vector<uint64_t> to_defer_for(const std::string& digest, bool unpins = false) const;
-  // Saves a remove request for delivery to nodes that are offline. Pass the result to has_read() to
-  // learn whether the request has been persisted.
+  // Queues a client's request to remove keys, so that offline nodes receive it when they return.
+  // The result is a ticket: has_read(ticket) becomes true once the request is persisted.
   uint64_t defer(const std::string& tenant, const std::string& digest, wire::Defer request);
-  // Saves a request for a node to drop the whole namespace `digest`. Returns true if the request is
-  // already persisted. `digest` may also be wire::Missed::kEverything (drop all blocks) or kDisks
-  // (drop all blocks on SSD).
+  // Queues a request that tells a node to drop the namespace `digest`. Returns true if the request
+  // is already persisted.
+  //
+  // `digest` may also be wire::Missed::kEverything (all blocks) or kDisks (all blocks on SSD).
   bool defer_all(uint64_t epoch, const std::string& digest, uint64_t name = random_id().low);
-  // Returns the remove requests that this node missed while offline, including those from before it
-  // restarted.
+  // Returns the removals that this node missed while offline, even if it has restarted since.
   std::vector<const wire::Missed*> missed_by(uint64_t epoch) const;
   void on_applied(uint64_t epoch, std::span<const uint64_t> names);
 
@@ -148,9 +144,10 @@ class MemberRecords {
   int event_fd() const { return wanted_.fd(); }
   bool wants_sync() const { return taken_ticket_ < ticket_; }
   Writes take_writes();
-  // Merges `stored`, which was just read from etcd or the state file. Returns the keys whose values
-  // are corrupt. Set `rewound` if the store has lost data, for example after a restore from backup.
-  // The master then writes the lost entries again.
+  // Merges the data just read from etcd or the state file. Returns the keys of corrupt entries.
+  //
+  // Set `rewound` if the state store has lost entries, for example after a restore from backup. The
+  // master then writes them again.
   std::vector<std::string> on_read(uint64_t ticket, const Stored& stored, bool rewound);
   void on_failure(std::string error) { error_ = std::move(error); }
 
@@ -169,7 +166,7 @@ class MemberRecords {
     void fields(auto& c) { c(id)(position)(order); }
   };
   void put(const Record& record);
-  // Stores a remove request that offline nodes have missed, or erases it once no node needs it.
+  // Stores `deferral`, or erases it if its list of members is empty.
   void put(const Deferral& deferral);
   void write(const std::string& key, const std::optional<std::string>& value);
   bool take(const std::string& key, const std::optional<std::string>& value);
@@ -190,7 +187,7 @@ class MemberRecords {
   std::map<std::string, uint64_t> unstored_;
   uint64_t changes_ = 0, ticket_ = 0, taken_ticket_ = 0, read_ticket_ = 0;
   bool is_durable_ = false;
-  // first_read_ is the number of nodes that the persisted list held when this master first read it.
+  // `first_read_` is the number of nodes found in the first read of the state store.
   std::optional<size_t> first_read_;
   std::string error_;
   Event wanted_;

@@ -26,12 +26,11 @@ inline constexpr size_t kChainBytes = 28;
 inline constexpr size_t kTextKeyBytesMax = 512;
 // If a block's KV layout is unknown, each 1 MiB of the block gets its own checksum.
 inline constexpr size_t kOpaquePartBytes = size_t{1} << 20;
-// One request, such as a put or a get, handles at most 65,536 blocks. A block's position in its
-// prompt therefore fits into 16 bits.
+// A put, get or other request handles at most 65,536 blocks, so a block's position fits in 16 bits.
 inline constexpr size_t kBatchBlocksMax = 65536;
 // A node's block table is split by key into 64 sub-tables, called stripes. Each has its own lock.
 inline constexpr size_t kStripes = 64;
-// A node's block table consists of 64 sub-tables. An entry's index in its sub-table has 24 bits.
+// Entries are numbered with 24 bits within each stripe (sub-table) of a node's block table.
 inline constexpr size_t kStripeEntriesMax = size_t{1} << 24;
 inline constexpr uint64_t kBlockBytesMax = uint64_t{1} << 40;
 
@@ -153,15 +152,15 @@ struct RecordUse {
 // The `adaptive` eviction policy decides in advance which blocks to keep and which to evict first.
 // EvictionClass is its decision for one block (eviction/planned_order.h).
 enum class EvictionClass : uint8_t { kUnclassified, kRetain, kEvictFirst };
-// The `adaptive` eviction policy decides in advance which blocks to keep. PlanTerms says when those
-// decisions expire, and when a block counts as too old to keep.
+// The `adaptive` eviction policy makes a plan of which blocks to keep. PlanTerms holds the plan's
+// expiry time and its age limits for blocks.
 struct PlanTerms {
   Nanos until = 0;
-  // LRU would already have evicted any block last used before `horizon`. Such blocks are evicted
-  // first, except for those that the `adaptive` policy chose to keep.
+  // `horizon` is the cutoff that plain LRU would have. Older blocks are evicted first, unless the
+  // `adaptive` policy chose to keep them.
   Stamp horizon = 0;
-  // The `adaptive` eviction policy has forgotten all blocks last used before `retained_since`.
-  // Those blocks are evicted first, even if the policy once chose to keep them.
+  // The `adaptive` policy no longer tracks blocks older than this stamp. They are evicted first,
+  // even if the policy once chose to keep them.
   Stamp retained_since = 0;
 };
 
@@ -170,18 +169,17 @@ struct PlanTerms {
 struct NodeLoad {
   // `known` is true if the node reports its load. Nodes on wire protocol version 1 never do.
   bool known = false;
-  // `eviction_age` estimates how long an unused block survives on this node. It includes the time
-  // on SSD if the SSD accepts every block that DRAM evicts.
+  // `eviction_age` estimates how long an unused block survives on this node. If all blocks spill
+  // from DRAM to SSD, their time on SSD is included.
   Nanos eviction_age = 0;
-  // `free_bytes` is how much more the node can store before it must evict. While there is free
-  // space, placement assumes that blocks survive forever on this node.
+  // `free_bytes` is how much more the node can store before it must evict. While it is above zero,
+  // `eviction_age` is treated as infinite.
   uint64_t free_bytes = 0;
   bool draining = false;
   // `ssd_age` is how long an unused block survives on the SSD tier. It is 0 until the tier is full.
   Nanos ssd_age = 0;
-  // `excess_bytes` is all the unpinned DRAM that over-quota tenants hold on this node, not just the
-  // amount above their quotas. Their blocks are evicted first. A tenant counts only if its unpinned
-  // blocks fill at least 1/8 of the node's DRAM.
+  // Over-quota tenants lose their blocks first. `excess_bytes` is the total size of their unpinned
+  // blocks in DRAM. A tenant is left out if its share is below 1/8 of the node's DRAM.
   uint64_t excess_bytes = 0;
   void fields(auto& c) { c(known)(eviction_age)(free_bytes)(draining)(ssd_age)(excess_bytes); }
   static constexpr uint64_t kUnbounded = UINT64_MAX;

@@ -1,29 +1,28 @@
-// An upsert overwrites an object, so a node that is offline at the time keeps a stale value.
-// Normally the masters tell the node when it returns, but they need a persistent node list for
-// that. Without such a list, the node finds out from a per-namespace "upsert counter".
+// A node that is offline during an upsert keeps the object's old value. If the masters persist
+// their node list, they tell the node about the upsert when it returns. Otherwise the node finds
+// out by checking the namespace's *upsert counter*.
 //
-// The counter that reveals missed upserts must survive restarts. Namespace versions already do, so
-// the counter is stored as the version of a second, empty namespace.
+// Each upsert counter is stored as the version number of an empty helper namespace, because those
+// numbers survive restarts.
 //
 // A node detects missed upserts by a jump in the counter. For example:
 //   1. Node B goes offline while the counter is 1.
 //   2. Before an upsert, a client sets the counter to 2, 3 and then 4 on the other nodes.
 //   3. B returns, and sees the counter jump from 1 to 4. It drops the namespace's objects.
 //
-// A returning node detects missed upserts only if its counter is at least 2 behind the other nodes.
-// A failed upsert may have left it 1 ahead of them. A client therefore increments their counters
-// three times.
+// A node must see its counter jump by at least 2 to detect a missed upsert. Clients add 3 rather
+// than 2, because a failed upsert may already have added 1 on that node alone.
 //
-// While a node is cut off from the masters, clients may overwrite its objects on other nodes. The
-// node therefore stops serving every namespace that tracks overwrites with this counter.
+// A node that loses contact with the masters may miss upserts. To avoid returning stale values, it
+// stops serving the namespaces that have an upsert counter.
 #pragma once
 
 #include <string>
 
 namespace kvstore {
 
-// Nodes detect missed overwrites in a namespace through a counter, which is stored in a second,
-// empty namespace. Given the digest of either namespace, returns the digest of the other.
+// A namespace keeps its upsert counter in a helper namespace. This function converts the digest of
+// either one to the digest of the other.
 inline std::string upsert_counter_of(std::string digest) {
   for (char& byte : digest) byte = static_cast<char>(~byte);
   return digest;

@@ -24,9 +24,10 @@ class Routes {
   Descriptor socket_;
 };
 
-// Returns whether the kernel's settings make it safe to bind a socket to this address's NIC. By
-// default, Linux lets any NIC on the subnet answer ARP requests for the address. Packets could then
-// arrive on another NIC, and the bound socket would miss them.
+// Returns whether it is safe to bind a socket to the NIC that has this address.
+//
+// If several NICs share a subnet, Linux by default lets them answer each other's ARP requests.
+// Packets can then arrive on the wrong NIC, where a bound socket misses them.
 bool stands_alone(const LocalAddress& local);
 // Makes an accepted socket reply through the NIC that the client connected to. If several NICs
 // share a subnet, the kernel would otherwise send all replies through the first one.

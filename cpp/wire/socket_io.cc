@@ -21,9 +21,8 @@ constexpr size_t kDescriptorsMax = 4;
 
 bool would_block(int error) { return error == EAGAIN || error == EWOULDBLOCK; }
 
-// Returns the flags for the next send or receive. That call may block for 50 ms (kIoSlice), which
-// is too long if the deadline comes sooner. In that case, this function does the waiting with
-// ppoll(), and returns MSG_DONTWAIT.
+// A blocking send or receive can take 50 ms (kIoSlice). If the deadline is closer than that, this
+// function waits with ppoll() and returns the flag MSG_DONTWAIT. Otherwise it returns 0.
 int wait_if_close(int fd, short events, const Deadline& wait) {
   if (wait.deadline == kNever) return 0;
   const Nanos left = wait.deadline - monotonic_now();

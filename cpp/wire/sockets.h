@@ -1,8 +1,9 @@
 // This header wraps TCP and unix sockets: addresses, connecting, listening, and I/O with deadlines.
 //
-// The functions are thread-safe, but a Descriptor must be used by one thread at a time. A forked
-// child immediately closes the Descriptors that it inherits. Otherwise it would keep the parent's
-// connections open after the parent dies.
+// The functions are thread-safe, but a Descriptor must be used by one thread at a time.
+//
+// A forked child immediately closes the Descriptors that it inherits. Otherwise it would keep the
+// parent's connections open after the parent dies.
 #pragma once
 
 #include <sys/types.h>
@@ -125,8 +126,8 @@ bool idle_and_alive(int fd);
 // from a busy peer, because a busy peer's kernel still acknowledges data.
 struct Delivery {
   bool drained = true;  // If true, the peer has acknowledged every byte written.
-  // `awaited` is true if we expect a TCP acknowledgement from the peer. Data that is only waiting
-  // for room in the peer's receive buffer does not count.
+  // `awaited` is true if we expect a TCP acknowledgement from the peer. It is false if we are only
+  // waiting for the peer's receive window to open.
   bool awaited = false;
   Nanos quiet = 0;  // `quiet` is the time since the last packet from the peer.
   Nanos round_trip = 0;

@@ -150,15 +150,16 @@ bool Fabric::open_context(const std::string& devices, std::string* error) {
   const auto set = [&](const char* name, const std::string& value, const char* what) {
     return worked(library_.modify_config(config, name, value.c_str()), what, error);
   };
-  // On Soft-RoCE, send UCX's control messages over TCP, because UCX aborts the process if it sends
-  // an RDMA datagram while the link is down.
+  // On Soft-RoCE, UCX aborts the process if it sends an RDMA datagram while the link is down. To
+  // avoid datagrams, make UCX send its control messages over TCP.
   const std::string netdev = soft_roce_netdev(nic_);
   if (!netdev.empty() && !set("TLS", "\\rc_verbs,tcp:aux", "disable datagram transports"))
     return false;
   if (!devices.empty() &&
       !set("NET_DEVICES", netdev.empty() ? devices : devices + "," + netdev, "choose a NIC"))
     return false;
-  // UCX's TCP connect blocks by default. If packets are lost, it would hold our mutex for minutes.
+  // Make UCX's TCP connect non-blocking. A blocking connect could hold our mutex for minutes if
+  // packets are lost.
   const std::string kinds = ucx_settings("_TLS");
   const bool has_tcp =
       !is_rdma(nic_) && (kinds.empty() || kinds.find("=tcp") != std::string::npos ||
@@ -184,8 +185,8 @@ std::string Fabric::resources() const {
   return printed_by([&](FILE* to) { library_.print_context(context_, to); });
 }
 
-// On AWS EFA devices, a failed read may still overwrite its buffer later. This function therefore
-// reopens UCX without those devices. A user can keep them by naming `srd` in UCX_TLS.
+// Reopens UCX without AWS EFA devices, unless UCX_TLS names their transport (`srd`). EFA is unsafe
+// because a read may still write to its buffer after it has failed.
 bool Fabric::leave_out_srd(std::string* error) {
   const std::string printed = resources();
   has_srd_ = printed.find(" srd/") != std::string::npos;

@@ -1,6 +1,8 @@
 // A Fabric reads other processes' memory over UCX: by RDMA if there is a suitable NIC, and by
-// shared memory or TCP otherwise. UCX is loaded at run time, so the rest of kvstore works without
-// it. Only ucx.cc (contexts and memory) and ucx_reads.cc (connections and reads) call it.
+// shared memory or TCP otherwise.
+//
+// UCX is optional and is loaded at run time. It is called only from ucx.cc (contexts and memory)
+// and ucx_reads.cc (connections and reads).
 //
 // Each NIC has its own Fabric, because a UCX connection that spans several NICs cannot recover when
 // one of them fails.
@@ -15,7 +17,7 @@
 // overwrite a buffer after the receiver has timed out.
 //
 // The Fabric class is thread-safe. It owns its UCX connections, its memory registrations and a
-// thread that polls UCX. If a peer cannot read our memory directly, that thread sends it the data.
+// polling thread. That thread answers requests from peers that cannot read our memory directly.
 #pragma once
 
 #include <atomic>
@@ -86,9 +88,11 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   // This flag is true once the node's whole memory pool is registered with this NIC. Until then,
   // each RDMA read would have to register its own buffer.
   std::atomic<bool> has_pool{false};
-  // Clients before version 0.4 need the node's whole memory pool registered for RDMA in one call.
-  // That call can hold mutex_ for minutes, and `is_held_up` is true meanwhile. read() polls this
-  // flag before it locks mutex_, so that it can still time out.
+  // This flag is true while the node registers its whole pool in one call, which clients before
+  // version 0.4 require.
+  //
+  // Registering the whole pool can hold mutex_ for minutes. read() must be able to time out, so it
+  // polls this flag instead of blocking on the mutex.
   std::atomic<bool> is_held_up{false};
 
   // A StagingBuffer is an RDMA bounce buffer. It lives as long as the Fabric, because registering
@@ -117,9 +121,10 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint64_t bytes;
     const std::string* key;  // `key` is the peer's RDMA rkey. It must cover all the bytes to read.
   };
-  // Reads memory from the peer at `address`, and returns kDone if every copy completed. The call
-  // may return slightly after the deadline. The only way to cancel an RDMA read is to close the
-  // connection, so reads in flight get extra time to finish (timing.network.rdma_finish).
+  // Reads memory from the peer at `address`, and returns kDone if every copy completed.
+  //
+  // An RDMA read can be cancelled only by closing its connection. To avoid that, read() may wait
+  // slightly past the deadline (timing.network.rdma_finish).
   Io read(const std::string& address, std::span<const Copy> copies, const Deadline& wait);
 
  private:
@@ -197,8 +202,8 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   std::shared_ptr<UcxConnection> open_connection(const std::string& address);
   bool open_endpoint(UcxConnection& connection);
   void give_connection(std::shared_ptr<UcxConnection> connection);
-  // Closes connections that are broken or no longer needed. Returns false while an idle connection
-  // still expects replies, for example to a read that timed out.
+  // Closes connections that are broken or no longer needed. Returns false if late replies are still
+  // expected, for example after a read has timed out.
   bool drain();
   bool outlives_idling(UcxConnection& connection);
   void cut(UcxConnection& connection);

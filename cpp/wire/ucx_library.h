@@ -115,14 +115,15 @@ struct UcxLibrary {
   // Loads UCX permanently, or returns null and sets `*error`. If the process has already loaded
   // UCX, that copy is used.
   //
-  // `beside` is the path of a UCX library from a Python package. Normally it is only a fallback for
-  // a system without UCX. If that package is NIXL, we prefer its library, so that NIXL and kvstore
-  // share one copy of UCX.
+  // `beside` is the path of a UCX library from a Python package. It is used if the system has no
+  // UCX. NIXL's library is preferred even over the system's, so that we share one copy with NIXL.
   static std::unique_ptr<const UcxLibrary> open(const std::string& beside, std::string* error);
 };
 
-// Returns the paths of the loaded UCX libraries, in load order. Loading several is unsafe, because
-// only the last one is notified of munmap() and the others keep stale RDMA registrations.
+// Returns the paths of the loaded UCX libraries, in load order.
+//
+// Loading several copies of UCX is unsafe. Only the last copy sees munmap() calls, so the others
+// keep stale RDMA registrations.
 std::vector<std::string> loaded_ucx_copies();
 
 // A non-blocking UCX call normally returns a pointer to its pending request. Null means that the
@@ -144,8 +145,8 @@ std::vector<std::string> devices_in(const std::string& printed, bool rdma);
 // cancelled read may still write to its buffer.
 bool is_srd_asked_for();
 
-// Returns the transports of a UCX connection that can read the peer's memory directly. If none can,
-// returns all its transports and sets `*reading` to false.
+// Returns the transports that a UCX connection uses for one-sided reads. If there are none, returns
+// all its transports and sets `*reading` to false.
 //
 // `printed` is UCX's description of the connection. It has one line per transport, such as
 // "lane[0]: 1:rc_mlx5/mlx5_0:1.0 md[0] -> ... rma_bw#0".
