@@ -11,14 +11,14 @@ constexpr const char* kHistoryKey = "history";
 
 }  // namespace
 
-// Loads the disk's history from its journal. The history lists the node processes that have used
-// the disk, and the last transaction of each.
+// Loads the disk's history from its journal. Each node process that has used the disk has one
+// entry, which holds the number of its last journal transaction.
 DiskRuns::DiskRuns(Regions& disk, const JournalTable* head)
     : disk_(disk), membership_id_(head == nullptr ? 0 : journal_number(*head, kMembershipKey)) {
   if (head == nullptr) {
     runs_ = {{DiskPosition::kEmptied, 0}};
-    // The disk has just been emptied. Write that to the journal right away, because the node may
-    // exit before it ever reaches a master.
+    // The masters must learn that this disk was emptied. Save that fact in the journal now, in case
+    // the node exits before it can tell them.
     if (!disk.on()) write();
   } else if (const auto line = head->find(kHistoryKey);
              line != head->end() && line->second.size() >= sizeof(DiskPosition)) {

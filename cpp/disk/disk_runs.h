@@ -22,8 +22,8 @@ class DiskRuns {
   uint64_t membership_id() const { return membership_id_; }
   void begin_run();
   void wait_durable(Nanos deadline) const { disk_.wait_journaled(deadline); }
-  // Drops the oldest entries from the disk's history, including any entry that says "this disk is
-  // empty". Call trim() after the masters have checked the history, and before writing any block.
+  // Drops the oldest entries from the disk's history, including the kEmptied marker.
+  // REQUIRES: the masters have checked the history, and this process has written no blocks yet.
   void trim();
   // Returns the disk's history, leaving out anything that is not yet durable in the journal.
   std::vector<DiskPosition> durable() const;
@@ -38,8 +38,7 @@ class DiskRuns {
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
   std::vector<DiskPosition> runs_;
-  // begin_run() records in the journal that this process uses the disk. `durable_at_` is the
-  // sequence number of that journal transaction.
+  // `durable_at_` is the number of the journal transaction that begin_run() queued.
   uint64_t durable_at_ = 0;
 };
 

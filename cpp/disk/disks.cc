@@ -91,8 +91,8 @@ std::optional<Regions::Room> Disks::find_room(uint64_t length, uint32_t stream, 
   const std::lock_guard lock(mutex_);
   size_t& filling = filling_[stream];
   if (auto room = disks_[filling]->reserve(length, stream, false, later)) return room;
-  // The current disk could not take the block, so choose the next disk round-robin. Among full
-  // disks, prefer the one with the oldest blocks. That approximates one LRU order across all disks.
+  // Move on to another disk. Disks with free space take turns. If all are full, prefer the disk
+  // with the oldest blocks, to approximate a global LRU order.
   std::vector<std::pair<Stamp, size_t>> turns;
   for (size_t step = 1; step <= size(); ++step) {
     const Regions& disk = *disks_[(filling + step) % size()];

@@ -1,8 +1,8 @@
 // Disks combines the disks of the SSD tier (regions.h). Writes rotate among the disks, one region
 // at a time. Each disk has its own file, I/O queue and journal, and fails independently.
 //
-// An offline disk cannot record block deletions, so the other disks' journals mark it as stale. If
-// the node restarts before the disk has caught up, the disk is emptied (disks_journal.cc).
+// A disk is "stale" if it has missed block deletions while offline. If the node restarts before the
+// disk catches up, the disk is emptied (disks_journal.cc).
 //
 // This class addresses blocks by DiskRef; node/tier_index.h finds them by key.
 //
@@ -34,8 +34,8 @@ struct DiskOptions {
   // call Regions::journaled() afterwards.
   bool journal = false;
   Admission::Options admission{};
-  // `batch` is the current time on the node's LRU clock (BatchClock). The tier needs it to save
-  // last-access times across restarts. If it is 0, those times are not saved.
+  // `batch` is the current time on the node's LRU clock (BatchClock). If it is 0, last-access times
+  // do not survive a restart.
   uint64_t batch = 0;
 };
 
@@ -44,7 +44,8 @@ class Disks {
   // Opens the disks, and skips any that fail. Returns null and sets `error` if none can be opened.
   // A configuration error, such as a folder that is already in use, also fails the whole call.
   //
-  // If every disk is broken (not merely full or missing), `dead` receives their error messages.
+  // If all disks are broken, their error messages are stored in `*dead`. A full or missing disk
+  // does not count as broken.
   //
   // The optional `queue` replaces the first disk's default I/O queue.
   static std::unique_ptr<Disks> open(const DiskOptions& options, std::string* error,
@@ -73,8 +74,8 @@ class Disks {
   // Returns a counter that increases whenever a disk finishes a flush or an eviction. A change
   // shows that backlogged disks are making progress.
   uint64_t catch_ups() const { return common_->catch_ups.load(); }
-  // Returns how many bytes of DRAM blocks a shutdown can save to the SSD tier. Writing more would
-  // evict blocks that were just saved.
+  // Returns how many bytes the node can flush from DRAM at shutdown. Writing more would evict
+  // blocks that were just flushed.
   uint64_t bytes_to_save() const;
   // Flushes partly filled regions, and waits until they are written and journaled.
   void finish(Nanos deadline);
@@ -109,8 +110,7 @@ class Disks {
   };
   struct Restoring {
     Restored outcome = Restored::kLeftOut;
-    // `journal` says which journal lists this disk's blocks. Normally it is the disk's own index,
-    // but kvstore 0.1 kept one journal for all disks. It is unset if nothing is restored.
+    // `journal` is the index of the journal to restore from. It is unset if nothing is restored.
     std::optional<size_t> journal{};
     // The disk is restored in batches of `step` consecutive regions (see Regions::restore()).
     uint64_t step = 0;

@@ -1,6 +1,6 @@
-// This file writes the entries that go into every disk's journal, such as namespace versions. It
-// also marks a disk as "stale" when the disk misses a deletion. The mark keeps the deleted block
-// from reappearing:
+// This file writes the entries that go into every disk's journal, such as namespace versions.
+//
+// A disk that misses a deletion is marked as "stale", so that the deleted block cannot reappear:
 //
 //   1. Disk A holds block X, and goes offline.
 //   2. A client deletes X, but A's journal cannot record that.
@@ -45,9 +45,8 @@ std::optional<size_t> journal_of(const Disks& disks, size_t number,
   return std::nullopt;
 }
 
-// Passes each namespace version in `journal` to the `space` callback. The journal also lists the
-// node's other disks, which are added to `peers`. Disks that may have missed deletions are added to
-// `stale` too.
+// Reads the namespace versions and the list of other disks from a journal. Each disk is added to
+// `peers`, and also to `stale` if it may have missed deletions.
 void read_versions_and_peers(const JournalTable& journal, const Regions::Space& space,
                              std::set<std::string>* peers, std::set<std::string>* stale) {
   for (const auto& [key, value] : journal) {
@@ -119,8 +118,7 @@ std::vector<Disks::Restoring> Disks::begin_restore(
     const std::vector<std::optional<JournalTable>>& heads, const Regions::Space& space) {
   std::vector<Restoring> outcomes(size());
   std::vector<const JournalTable*> journals(size());
-  // `absent` collects every disk that the journals mention, even disks that are present.
-  // note_peers() later works out which ones are really missing.
+  // Assume at first that all known disks are absent. note_peers() later checks which are present.
   std::set<std::string> absent;
   std::set<std::string> stale;
   unjournaled_ = std::ranges::none_of(heads, &std::optional<JournalTable>::has_value);

@@ -203,8 +203,8 @@ class DiskRead {
     return {chunk->bytes};
   }
 
-  // Extends this read to cover other requested blocks that are adjacent on disk. It also looks
-  // backwards, because a prompt's blocks are written in reverse order.
+  // Merges the reads of blocks that are adjacent on disk. A prompt's blocks are written in reverse
+  // order, so the merged range can also grow backwards.
   void join_neighbours(ReadChunk* chunk) {
     const DiskRef first = wanted_[chunk->first].ref;
     for (; next_ < wanted_.size(); chunk->end = next_) {

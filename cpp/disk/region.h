@@ -52,7 +52,7 @@ struct DiskRegion {
     kFilling,  // New blocks are being collected in the region's write buffer.
     kWriting,
     kKept,  // All of the region's blocks are on disk.
-    kLost,  // The new blocks could not be written.
+    kLost,  // Writing the region to disk has failed.
     // Blocks are being evicted from the region. Their space can be reused once the journal has
     // recorded the eviction.
     kLeaving
@@ -70,8 +70,8 @@ struct DiskRegion {
   static uint64_t usable_bytes(const Gaps& gaps, uint64_t block_bytes);
 
   uint64_t retained_bytes() const;
-  // Returns the region's free ranges. With `without_victims`, blocks that were chosen for eviction
-  // count as free space.
+  // Returns the region's free ranges. If `without_victims` is set, the result also includes the
+  // space that pending evictions will free.
   Gaps find_gaps(uint64_t region_bytes, bool without_victims) const;
   void drop_unused_tails();
   // Reserves space in the smallest gap that fits, and returns the new block's index in `places`.
@@ -97,32 +97,30 @@ struct DiskRegion {
   // `tails` holds the checksums and string keys of all blocks in the region. A separate allocation
   // per block would be much slower, because malloc would grow the heap in 4 KiB steps.
   std::string tails;
-  // Eviction avoids this region until DisksCommon::last_generation reaches `protected_until`. That
-  // counter serves as a clock: it ticks whenever the tier starts to fill a region.
+  // Eviction avoids this region until the counter DisksCommon::last_generation reaches this value.
   uint64_t protected_until = 0;
   // `metadata_changed` is true if the journal has outdated metadata for one of these blocks, such
   // as an old last-access time.
   bool metadata_changed = false;
-  // An access can cancel a block's eviction after the journal has already dropped the block.
-  // `has_spared` is then set, as a reminder to add the block to the journal again.
+  // `has_spared` is true if a block's eviction was journaled and then cancelled. The block must be
+  // added to the journal again.
   bool has_spared = false;
 
   // `forgotten_by` identifies the journal transaction that records this region's evictions. The
   // blocks are erased only after that transaction is durable.
   uint64_t forgotten_by = 0;
-  // While the region waits to be filled, `room_bytes` estimates its space for new blocks.
+  // `room_bytes` estimates the space for new blocks. It drops to 0 once the region starts to fill.
   uint64_t room_bytes = 0;
   // A region is compacted when its gaps are all too small for a new block. During compaction,
   // `packed_for` is the new block's size. Otherwise it is 0.
   uint64_t packed_for = 0;
 
-  // `memory` is the write buffer, which has the same layout as the region on disk. The buffer and
-  // the fields below are used for filling and writing the region.
+  // `memory` is the write buffer. It has the same layout as the region on disk.
   std::shared_ptr<DiskMemory> memory;
   Gaps gaps;
   // The listed ranges still have to be written. Adjacent blocks are merged into one range.
   std::vector<Range> unwritten;
-  // reserve() starts at index `next_position` when it searches `places` for an unused element.
+  // The search for an unused element of `places` starts at this index.
   uint32_t next_position = 0;
   // `open` counts the blocks that are reserved but not yet committed or aborted.
   uint32_t open = 0;

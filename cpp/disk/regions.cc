@@ -10,8 +10,7 @@ namespace kvstore {
 namespace {
 
 constexpr uint32_t kNoRegion = UINT32_MAX;
-// kInMemoryMax is the base limit on a disk's write buffers. Each buffer holds one region of the
-// file until that region has been written.
+// A disk normally has at most kInMemoryMax write buffers. Each buffer is the size of one region.
 constexpr uint32_t kInMemoryMax = 3;
 // A region is written in pieces of this size, so that reads and journal writes do not queue behind
 // a whole region.
@@ -97,8 +96,7 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, uint32_t stream, 
         room = take_room(filling_[stream], length);
       *later = !room && may_begin;
     } catch (const std::bad_alloc&) {
-      // The exception is swallowed, so that the disk writes already queued in `out` are still
-      // submitted.
+      // Do not rethrow: `out` may hold disk writes that must still be submitted.
       *later = false;
     }
   }
@@ -160,9 +158,8 @@ bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
   return false;
 }
 
-// Runs when the next block does not fit into the current write buffer. Normally the buffer is then
-// flushed. But hybrid models mix block sizes, so a buffer with enough space left is kept for
-// smaller blocks.
+// Handles a write buffer that is too full for the next block. If enough space remains, the buffer
+// stays open for smaller blocks (hybrid models mix block sizes). Otherwise it is flushed.
 void Regions::set_aside(uint32_t stream, Requests* out) {
   if (filling_[stream] == kNoRegion) return;
   if (filling_[kSetAside] != kNoRegion) end_region(kSetAside, out);
@@ -287,8 +284,8 @@ void Regions::written(const Writing& writing) {
   if (writing.error != 0) {
     region.state = State::kLost;
     if (region.packed_for != 0) {
-      // This write was moving old blocks, which are now lost. Delete them from the journal too.
-      // Otherwise a restart could restore a block that the user has removed in the meantime.
+      // A failed compaction loses all of the region's blocks. Delete them from the journal, so that
+      // a restart cannot bring back a block that a client has removed.
       note_absence(writing.region);
       region.forgotten_by = going_;
     }
@@ -309,8 +306,7 @@ void Regions::written(const Writing& writing) {
   ready_.push_back(writing.region);
 }
 
-// Makes the region a candidate for eviction. Regions with more reclaimable space are chosen first.
-// The space is rounded down to a multiple of `block_bytes`.
+// Makes the region a candidate for reuse. Regions with room for more new blocks are chosen first.
 void Regions::keep(uint32_t number, uint64_t block_bytes) {
   Region& region = regions_[number];
   if (region.live == 0) return begin_leaving(number);
@@ -497,8 +493,8 @@ void Regions::make_ready(uint32_t number) {
   const std::lock_guard lock(mutex_);
   Region& region = regions_[number];
   if (region.packed_for != 0) {
-    // A new block needs a larger gap, but compacting the region has failed. For example, the SSD
-    // write budget may be spent. Make the gap by marking more blocks for eviction.
+    // Compaction has failed, perhaps because the SSD write budget ran out. Make room by evicting
+    // more blocks instead.
     order_.force_gap(number, region.packed_for);
     region.packed_for = 0;
     is_packing_ = false;

@@ -1,6 +1,6 @@
 // The Regions class manages one disk of the SSD tier (disks.h). The disk's file is divided into
-// regions of equal size. Reusing a region evicts only some of its blocks (see reuse_order.h), and
-// new blocks are written into the gaps.
+// regions of equal size. When the disk is full, some blocks are evicted from a region, and new
+// blocks fill the gaps (reuse_order.h).
 //
 // Each region of the file cycles through these states:
 //   1. Ready: its free space can take new blocks.
@@ -12,9 +12,11 @@
 // To add a block, call reserve(), copy the bytes, and call commit() or abort(). A committed block
 // is readable, from the write buffer or the disk, until erase().
 //
-// Each disk has a key-value journal (kvstore/journal.py) that lists its blocks, so that a restart
-// can restore them. Deleting or evicting a block waits for the journal write, so that a crash
-// cannot bring the block back. Adding a block to free space does not wait.
+// Each disk lists its blocks in a key-value journal (kvstore/journal.py), so that a restart can
+// restore them.
+//
+// New blocks are journaled in the background. Deletions and evictions must wait for the journal,
+// because a crash could otherwise bring the blocks back.
 //
 // Threads: the class is thread-safe. Its mutex is taken after the node's locks, and is never held
 // during disk I/O.
@@ -86,7 +88,7 @@ struct DiskUsage {
   uint64_t admitted_bytes = 0;  // The counters from here to `errors` are totals since startup.
   uint64_t written_bytes = 0;
   uint64_t read_bytes = 0;
-  // `passed_over` counts the evicted DRAM blocks that were dropped because the disks were busy.
+  // `passed_over` counts the blocks that were dropped because the disks were too busy.
   uint64_t passed_over = 0;
   // `refused` counts the blocks that the tier has rejected. The cause can be the block's size, the
   // admission policy, or the SSD write budget.
@@ -137,9 +139,8 @@ class Regions {
     std::span<uint8_t> memory;
     std::shared_ptr<DiskMemory> owner;
   };
-  // Reserves write-buffer space for a block, or returns nullopt. `may_begin` allows the call to
-  // move on to a new region of the disk. If the disk is too busy for that, the call sets `*later`
-  // to suggest a retry.
+  // Reserves space for a block in a write buffer, or returns nullopt. Sets `*later` if the caller
+  // should retry. A new buffer is started only if `may_begin` is true.
   // REQUIRES: the block is no larger than a region.
   std::optional<Room> reserve(uint64_t length, uint32_t stream, bool may_begin, bool* later);
   // Makes a reserved block readable. If memory runs out, it aborts the block and returns false.
@@ -158,8 +159,8 @@ class Regions {
   void hold_back();
   void go_on();
   void close();
-  // Takes the disk offline for good, because it has no journal. Pass `keep_lock` to keep the data
-  // file locked, so that void_blocks() can still write to it.
+  // Permanently disables a disk that has no journal. Pass `keep_lock` to keep the file locked for a
+  // later void_blocks() call.
   void leave_out(bool keep_lock);
   bool void_blocks();  // Invalidates the file header, so that the next start empties the disk.
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
@@ -177,11 +178,10 @@ class Regions {
   // Sets whether the node should pin this block again after a restart. Call
   // journal_changed_metadata() afterwards to save the change.
   void set_kept(DiskRef ref, bool kept);
-  // A Source says where a block can be read. `memory` is set while the block is in a write buffer.
-  // Otherwise, `offset` is where the block's region starts in the file. Both are empty for an
-  // unreadable block.
+  // A Source says where to read a block from. Both fields are empty if the block is unreadable.
   struct Source {
-    std::shared_ptr<DiskMemory> memory;
+    std::shared_ptr<DiskMemory> memory;  // This is set while the block is in a write buffer.
+    // For a block on disk, this is the file offset of its region.
     std::optional<uint64_t> offset;
   };
   Source source_of(const DiskFound& block) const;
@@ -202,8 +202,7 @@ class Regions {
   };
   using Spaces = ReuseOrder::Spaces;
   std::optional<Leaving> leaving(const Spaces& over_quota, Stamp in_use_since);
-  // Returns whether a block that leaving() has listed should still be evicted. Accessing the block
-  // in the meantime cancels its eviction.
+  // Returns whether the block is still due for eviction. An access cancels a pending eviction.
   bool is_leaving(DiskRef ref) const;
   // Returns the blocks that compaction must move, or nothing if the region needs no compaction.
   std::vector<DiskFound> blocks_to_pack(uint32_t region) const;
@@ -217,8 +216,8 @@ class Regions {
   void make_ready(uint32_t region);
 
   // ---- the journal
-  // A JournalBatch holds the changes for one journal transaction. The blocks that it lists are
-  // already synced to disk.
+  // A JournalBatch holds the changes for one journal transaction. A block's data is synced to disk
+  // before the block appears in a batch.
   struct JournalBatch {
     uint64_t number = 0;  // Pass this number to journaled() once the changes are durable.
     std::vector<JournalChange> changes;
@@ -243,12 +242,11 @@ class Regions {
   // At startup, call begin_empty() to discard the blocks on the disk. To keep them, call
   // begin_restore(), restore() and end_restore() instead.
   void begin_empty(uint64_t last_number, bool new_id);
-  // Starts restoring the disk's blocks. `head` is the disk's metadata from the journal. Returns how
-  // many regions to pass to each restore() call. For example, 4 means regions 0-3 in one call and
-  // 4-7 in the next.
+  // Prepares to restore the disk's blocks. `head` is the disk's metadata from the journal. Returns
+  // a batch size: 4 means "call restore() for regions 0-3, for regions 4-7, and so on".
   uint64_t begin_restore(const JournalTable& head);
-  // This callback opens the namespace with the given digest, or returns null. If `version` is
-  // nonzero, the callback also advances the namespace to that version.
+  // This callback opens a namespace, and raises its version to at least `version`. It returns null
+  // on failure.
   using Space = std::function<const std::string*(const std::string& digest, uint32_t version)>;
   // This callback adds a restored block to the node's index, or returns false to drop the block.
   using Know = std::function<bool(DiskRef, const BlockRecord&)>;
@@ -324,7 +322,7 @@ class Regions {
   void note_absence(uint32_t number);
   void begin_leaving(uint32_t number);
   bool journal_hangs() const;
-  // Makes all later journal transactions get numbers above `number`.
+  // Advances the journal's transaction counter to at least `number`.
   void count_from(uint64_t number);
   void note_change(std::string key, std::optional<std::string> value, bool going);
 
@@ -360,14 +358,13 @@ class Regions {
   static constexpr uint32_t kSetAside = kStreamsMax;
   // Each group of tenants (a "stream") writes to its own region. filling_[stream] is that region.
   std::array<uint32_t, kStreamsMax + 1> filling_;
-  // `set_aside_by_` identifies the group of tenants that was writing to filling_[kSetAside]. Only
-  // that group may use the space left there.
+  // `set_aside_by_` identifies the group of tenants that may write to filling_[kSetAside].
   uint32_t set_aside_by_ = 0;
-  // `smallest_` tracks the smallest recent block size, which decides whether a gap is worth using.
-  // Index 0 covers the region being filled, and index 1 covers the previous region.
+  // A gap is worth using only if it fits the smallest recent block. `smallest_` holds that block
+  // size for the current region [0] and for the previous region [1].
   std::array<uint64_t, 2> smallest_{UINT64_MAX, UINT64_MAX};
-  // When a new block fits into no gap, `waiting_bytes_` remembers its size. The next eviction then
-  // tries to free a gap that large.
+  // `waiting_bytes_` is the size of a block that is waiting for space. The next eviction tries to
+  // free that many contiguous bytes.
   uint64_t waiting_bytes_ = 0;
   // This flag is set when the first new block arrives. Eviction does not start before then.
   bool is_in_use_ = false;
@@ -381,8 +378,7 @@ class Regions {
   // `taken_` is the sequence number of the last journal transaction that next_batch() returned.
   uint64_t taken_ = 0;
   Nanos taken_at_ = 0;
-  // `going_` is the sequence number of the journal transaction that wait_journaled() waits for.
-  // Once that transaction is durable, so are all block deletions.
+  // All deletions so far are durable once the journal has committed transaction number `going_`.
   uint64_t going_ = 0;
   uint64_t journaled_ = 0;
   unsigned failed_reads_ = 0;

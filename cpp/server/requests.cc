@@ -25,8 +25,8 @@ constexpr uint64_t kAnswerPartsMax = wire::kBodyBytesMax / 8;
 
 // ---- get: lookup → read → release --------------------------------------------------------------
 
-// Returns true if the blocks' checksums fit in one reply. Even a small pool needs this check,
-// because a request can list the same key many times.
+// Returns true if the blocks' checksums fit in one reply. Even a small cache can exceed the limit,
+// because a request may repeat a key many times.
 bool answerable(const LeaseBatch& leases) {
   uint64_t parts = 0;
   for (const auto& item : leases.items) parts += item ? item->parts.size() : 0;
@@ -37,8 +37,7 @@ Outcome too_many_parts() {
   return refused("more parts than one answer holds; ask for fewer blocks at once");
 }
 
-// Counts the reads from other hosts, so that a block can be replicated to a host that reads it
-// often.
+// Tracks how often each remote host reads a block. A frequent reader may get its own replica.
 void count_reads(Node& node, std::span<const BlockKey> keys, const LeaseBatch& leases,
                  uint64_t reader) {
   if (!node.replication().is_remote(reader)) return;
@@ -76,7 +75,7 @@ Reply leased(const RequestContext& context, const LeaseBatch& leases) {
   return reply;
 }
 
-// Replies with the new leases, or releases them and refuses the request if they exceed a limit.
+// Sends the new leases to the client. If they exceed a limit, the request is refused instead.
 Outcome hand_over(const RequestContext& context, LeaseBatch& leases, bool view) {
   LocalTransport& store = *context.store;
   if (store.session().num_asked() > context.leases_max) {
@@ -96,8 +95,8 @@ Outcome lookup_until(const RequestContext& context, const wire::Lookup& message,
   const auto leases =
       context.store->lookup(message.keys, message.skip, message.run,
                             {.deadline = deadline, .ssd_bytes_max = message.ssd_bytes_max});
-  // A node normally counts cache hits when it answers a prefix match. In a cluster the master
-  // answers those, so the node counts the hits here, when the client leases the prefix.
+  // Count the cache hits now. In a cluster, this node did not see the earlier prefix match, because
+  // the master answered it.
   if (message.run && message.reader != 0) {
     BlockCounters& counters = context.store->node().blocks().table.counters();
     counters.requested.fetch_add(message.keys.size() - message.skip, std::memory_order_relaxed);
@@ -134,9 +133,8 @@ void append_piece(std::span<const uint8_t> piece, std::vector<std::span<const ui
   }
 }
 
-// Builds a reply that carries a byte range of each leased block, starting at block `first_item`.
-// `room` has the size of the client's buffer for each block. The `done` callback runs once the
-// reply no longer needs the blocks' memory.
+// Builds a reply that carries the data of leased blocks. `room` lists the sizes of the client's
+// buffers. The `done` callback runs once the reply no longer needs the blocks' memory.
 Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t first_item,
                 const std::vector<uint64_t>& room, ByteRange range, bool confirms,
                 std::function<void()> done) {
@@ -342,8 +340,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version] {
     Node& node = context.store->node();
     wire::Applied applied;
-    // A node that has just restarted may still be restoring its saved pins, which could undo an
-    // unpin request. Warn the client of that. Clients before wire version 4 get no warning.
+    // If the node is still restoring pins after a restart, it may pin these blocks again. Warn the
+    // client that its unpin may not last. The warning needs wire version 4.
     applied.lasts = !unpins || version < 4 || !node.is_restoring();
     applied.member_records = node.replication().member_records.load();
     const bool by_key =
@@ -501,8 +499,8 @@ class NodeService final : public Service {
  private:
   const RequestContext context_;
   HitStatsRequests hit_stats_;
-  // After a warm restart, the node must know which clients still map its shared memory. So each
-  // client gets its own descriptor of that memory, with a file lock that the node can test.
+  // Each client gets its own descriptor of the shared memory, with a file lock on it. After a warm
+  // restart, the locks show which clients still map the memory.
   Descriptor data_;
 };
 
@@ -561,8 +559,8 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
   const auto type = static_cast<size_t>(header.type);
   if (type >= handlers.size() || !handlers[type])
     return refused("this message type is not a request to a node");
-  // A client before wire version 3 cannot tell us that a decode engine is about to read its blocks.
-  // The adaptive policy might evict those new blocks too early, so use LRU for this client.
+  // Old clients cannot flag the blocks that a decode engine is about to read. Adaptive eviction
+  // might drop those blocks too early, so fall back to LRU for this client.
   if (header.version < 3) context.store->evict_by_lru(UINT16_MAX);
   return handlers[type](context, body, {now, header.payload_bytes, header.version});
 }

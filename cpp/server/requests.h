@@ -1,5 +1,5 @@
-// These functions handle the requests of a client's session at a node (docs/wire.md). They turn a
-// message into operations on the block table and a reply, and do no socket I/O.
+// These functions handle a client's requests at a node (docs/wire.md). They operate on the block
+// table and build the replies, but do no socket I/O.
 #pragma once
 
 #include <cstdint>
@@ -18,7 +18,7 @@ struct RequestContext {
   // `store` executes this client's operations on the node's blocks.
   std::shared_ptr<LocalTransport> store;
   bool maps_memory = false;  // If set, the client copies blocks itself through shared memory.
-  // leases_max limits how many blocks a session may hold leases on at once.
+  // A session may lease at most this many blocks at once.
   uint64_t leases_max = uint64_t{1} << 20;
   // `reader` reads the data of a put from the client's memory over UCX. It is null without UCX.
   std::shared_ptr<Reader> reader = nullptr;

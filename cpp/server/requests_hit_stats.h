@@ -10,8 +10,8 @@ namespace kvstore {
 class HitStatsRequests {
  public:
   using Read = std::function<wire::HitStatsReply()>;
-  // If the client authenticated as a tenant, it sees only that tenant's statistics. Request traces
-  // need no such filter, because tenants may not record them.
+  // A tenant sees only its own statistics. Tenants are not allowed to record traces, so traces are
+  // not filtered.
   HitStatsRequests(Recorder& recorder, std::string tenant, Read read)
       : recorder_(recorder), tenant_(std::move(tenant)), read_(std::move(read)) {}
   static bool takes(wire::Type type) {
@@ -28,8 +28,8 @@ class HitStatsRequests {
     if (tenant_.empty()) return answer_with(answer);
     std::erase_if(answer.spaces, [&](const auto& space) { return space.label.tenant != tenant_; });
     answer.curve = {};
-    // A miss cause such as "the block's node is down" could reveal that another tenant stored the
-    // key. The two causes below are not tracked per namespace, so report them as "not stored".
+    // Two kinds of miss are not tracked per namespace, so they could reveal that another tenant
+    // stored the key. Report both as "not stored".
     for (wire::SpaceHitStats& space : answer.spaces) {
       for (const Cause cause : {Cause::kNodeAway, Cause::kOlderNode})
         space.missed[0] += std::exchange(space.missed[static_cast<size_t>(cause)], 0);

@@ -14,7 +14,7 @@
 namespace kvstore {
 namespace {
 
-// Returns true if each length is valid, and would fit into an empty pool of this size.
+// Returns true if every block has a valid length and is small enough for the pool.
 bool lengths_fit(const std::vector<uint64_t>& lengths, uint64_t pool_bytes) {
   return std::ranges::all_of(lengths, [&](uint64_t length) {
     return length > 0 && length <= std::min(pool_bytes, kBlockBytesMax) &&
@@ -123,8 +123,7 @@ Outcome serve_reserve_more(const RequestContext& context, const wire::ReserveMor
 
 namespace {
 
-// Directs `bytes` of the payload into a scratch buffer. This discards a block that the client has
-// sent but the node will not store.
+// Discards the data of an unwanted block by receiving it into a scratch buffer.
 void add_nowhere(uint64_t bytes, std::vector<Sink::Piece>* pieces) {
   thread_local std::vector<uint8_t> memory(wire::kInlineBytesMax);
   for (; bytes > 0; bytes -= pieces->back().memory.size())
@@ -230,8 +229,8 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
     message.visible = reports.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;
     if (!message.visible) message.visible = reports.give_up(round);
-    // The reply tells the client how much spare space this node has. Compute that again, because
-    // the master may have changed which blocks to retain while the put was waiting.
+    // While the put waited, the master may have changed which blocks to keep. That affects the
+    // node's spare space, so report a fresh value.
     message.load = context.store->node().load(monotonic_now());
     return reply_with(message);
   };

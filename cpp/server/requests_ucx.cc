@@ -13,8 +13,8 @@
 namespace kvstore {
 namespace {
 
-// kProbesMax limits how many clients may test their RDMA connection at once. Each test blocks a
-// worker thread, and puts and SSD reads need those threads too.
+// At most kProbesMax clients may test their RDMA connection at once. Otherwise the tests could
+// occupy all worker threads, and stall puts and SSD reads.
 constexpr unsigned kProbesMax = 8;
 
 }  // namespace
@@ -119,8 +119,8 @@ Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message) {
       cursor.advance(piece.memory.size());
       if (piece.ends_part) fetched.checksums.push_back(**piece.checksum);
     }
-    // full() ends the write and returns the reply for a TCP client, which we ignore. A UCX client
-    // needs a reply that includes the checksums.
+    // Finish the write. Ignore the reply from full(), because it lacks the checksums that a UCX
+    // client needs.
     sink->full();
     return answer_with(fetched);
   });

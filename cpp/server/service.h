@@ -18,8 +18,8 @@ namespace kvstore {
 struct Reply {
   wire::Type type{};
   std::vector<uint8_t> body;
-  // `wire2` holds the encoded fields that protocol version 2 added to the message, and so on. A
-  // client receives only the fields that its version knows.
+  // `wireN` holds the encoded fields that were added in protocol version N. Older clients do not
+  // receive them.
   std::vector<uint8_t> wire2;
   std::vector<uint8_t> wire3;
   std::vector<uint8_t> wire4, wire5;
@@ -31,9 +31,8 @@ struct Reply {
   }
   std::vector<std::span<const uint8_t>> payload;
   std::function<void()> sent;  // This callback runs once the payload has been sent or abandoned.
-  // This callback runs if the client disconnects without sending another message. The server then
-  // assumes that the reply was lost. Use it only for replies that the client must follow up, for
-  // example by releasing a lease.
+  // Some replies require a follow-up from the client, such as releasing a lease. Set this cleanup
+  // callback only on those replies. It runs if the client disconnects before its next message.
   std::function<void()> unheard;
   // If set, the payload's memory stays in use until the client confirms receipt with a Ping or
   // disconnects. The `sent` callback is delayed until then.
@@ -100,8 +99,7 @@ struct Outcome {
   std::optional<Sink> sink;
   // If the reply is not ready yet, the connection polls this callback until it returns a reply.
   std::function<std::optional<Reply>()> again;
-  // Set `slow` if producing the reply may block. A worker thread then calls again() once, and the
-  // event loop does not poll it.
+  // Set `slow` if the `again` callback may block. The callback then runs once, on a worker thread.
   bool slow = false;
 };
 

@@ -1,9 +1,10 @@
 // BatchClock is a node's logical clock. It gives each request (a *batch* of blocks) an increasing
 // number, which serves as the last-access time of those blocks (Stamp in policy/policy.h).
 //
-// The clock counts microseconds if the node is in a cluster or uses the adaptive eviction policy.
-// Both need the real ages of blocks. Otherwise the clock just counts requests.
-// Threads: any. Callers supply the current time as `now`.
+// In a cluster, or with adaptive eviction, the node needs the real ages of blocks. The clock then
+// counts microseconds. Otherwise it just counts requests.
+//
+// The class is thread-safe. Callers supply the current time as `now`.
 #pragma once
 
 #include <algorithm>
@@ -42,8 +43,8 @@ class BatchClock {
   }
 
  private:
-  // This offset keeps all times positive, even for a replica that was last accessed before this
-  // host booted.
+  // A block copied from another node can be older than this host's uptime. Adding kBase keeps its
+  // timestamp positive.
   static constexpr uint64_t kBase = uint64_t{1} << 44;
   const std::optional<Nanos> start_;
   const bool follows_time_;

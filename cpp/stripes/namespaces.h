@@ -1,9 +1,7 @@
-// NamespaceRegistry owns a node's namespaces. It also gives a small id to each checksum granularity
-// in use (bytes per checksum). Nothing is ever unregistered, so pointers and ids stay valid. A
-// namespace's version only increases.
+// NamespaceRegistry owns a node's namespaces. Nothing is ever removed from it, so the pointers and
+// ids that it returns stay valid. A namespace's version only increases.
 //
-// All methods are thread-safe. A caller may hold a block table lock when it takes the registry's
-// mutex.
+// All methods are thread-safe. Lock order: take a block table lock before the registry's mutex.
 #pragma once
 
 #include <atomic>
@@ -19,8 +17,8 @@ namespace kvstore {
 class Tenant;
 class Tier;
 using NamespaceId = uint32_t;
-// A block is checksummed in fixed-size parts, and a PartSizeId is a small id for that size. Engines
-// with different numbers of ranks can use different sizes in the same namespace.
+// A block has one checksum for every N bytes, and a PartSizeId is a small id for N. N can vary
+// within a namespace, because engines may have different numbers of ranks.
 using PartSizeId = uint16_t;
 inline constexpr unsigned kPartSizeBits = 10;
 inline constexpr uint32_t kNamespacesMax = 1U << (32 - kPartSizeBits);
@@ -49,8 +47,8 @@ class NamespaceRegistry {
   const Namespace* with_seed(uint64_t seed) const;
   Namespace& at(NamespaceId id) const;
   std::vector<const Namespace*> all() const;  // Returns the namespaces in order of id.
-  // Returns an empty list if no namespace was created or cleared since the last call. Otherwise
-  // returns all namespaces. The caller keeps the change counter `*seen` between calls.
+  // Returns all namespaces if any has been created or cleared since the last call. Otherwise
+  // returns an empty list. Pass the same `seen` variable to every call.
   std::vector<const Namespace*> all_if_changed(uint64_t* seen) const;
   // Raises the namespace's version to `to`, or by one if `to` is zero. Returns the new version, or
   // 0 if the version was already at least `to`.

@@ -1,9 +1,8 @@
 // The hash table of the blocks in DRAM is split by key into kStripes *stripes*, each with its own
 // mutex, entries and index.
 //
-// One mutex guards all the data of a stripe (a partition of the block table), including its SSD
-// index. Lookups therefore never miss a block that is moving between DRAM and SSD. Code reaches a
-// stripe's data through a LockedStripe.
+// A stripe's mutex guards both its DRAM index and its SSD index. Lookups therefore never miss a
+// block that is moving between the two. Use a LockedStripe to access a stripe.
 //
 // A thread may lock only one stripe of the block table at a time. While it holds that lock, it may
 // take the mutexes of the pool, the namespaces, the quotas and the SSD tier.
@@ -47,8 +46,7 @@ struct Entry {
     uint32_t* many_parts;  // The entry owns this checksum array, which is used if num_parts > 1.
   };
   SlotId slot;
-  // The high bits of `layout` identify the block's namespace. The low bits identify how many bytes
-  // each checksum covers (PartSizeId).
+  // `layout` holds a NamespaceId in its high bits and a PartSizeId in its low bits.
   uint32_t layout;
   uint32_t version;
   uint32_t num_leases;
@@ -132,7 +130,7 @@ class Slabs {
  private:
   std::mutex mutex_;  // Guards the members below.
   std::vector<std::unique_ptr<PrivateSlab>> slabs_;
-  size_t used_ = 0;  // Counts the allocated bytes of the last slab.
+  size_t used_ = 0;  // This many bytes of the last slab are in use.
 };
 
 // A GrowingArray allows lock-free reads, which may return stale data. Old buffers are not freed,
@@ -152,7 +150,7 @@ class GrowingArray {
   }
   // Switches to a new buffer of `size` elements, and returns the old buffer. Set `keep` to copy the
   // old elements over.
-  // REQUIRES: the stripe that owns this array is locked. The same applies to set().
+  // REQUIRES: callers of grow() and set() hold the stripe's lock.
   std::span<const std::atomic<T>> grow(Slabs& slabs, uint32_t size, T fill, bool keep) {
     const Array* const last = current_.load(std::memory_order_relaxed);
     std::span<const std::atomic<T>> old;
@@ -188,7 +186,7 @@ class alignas(64) Stripe {
   std::vector<uint8_t> replicas;  // Holds each block's target replica count, by entry id.
 
   uint32_t num_ids() const { return num_ids_; }
-  // Returns the number of locked lookups, which tests use to measure the cost of a call.
+  // Returns how many lookups have run under the lock. Tests use this to measure the cost of a call.
   uint64_t num_lookups() const { return num_lookups_; }
   Entry& entry(uint32_t id) const { return chunks_[id / kChunk][id % kChunk]; }
   EntryRef ref(uint32_t id) const { return number << kEntryBits | id; }
@@ -344,9 +342,10 @@ class Stripes {
     }
   }
 
-  // Looks up a block in DRAM without locking, because locking would take half the time of a prefix
-  // match. Returns the entry, or kNoEntry for a miss. Returns nullopt if a writer was changing the
-  // index. The caller must then retry under the lock.
+  // Looks up a block in DRAM without locking. Locks would double the time of a prefix match.
+  //
+  // Returns the block's entry, or kNoEntry for a miss. If another thread was changing the index,
+  // returns nullopt, and the caller must retry under the lock.
   std::optional<EntryRef> peek(const BlockName& name) const {
     const Stripe& stripe = at(number_of(name.hash));
     const uint32_t version = name.space.version.load();
@@ -361,9 +360,10 @@ class Stripes {
     if (stripe.sequence_.load(std::memory_order_relaxed) != before) return std::nullopt;
     return found;
   }
-  // Calls use(i, name) for each key until it returns false, and prefetches the entries of upcoming
-  // keys. Without prefetching, a lookup of 256 keys in a table of a million spends a third of its
-  // time on CPU cache misses.
+  // Calls use(i, name) for each key, and stops if `use` returns false.
+  //
+  // The loop prefetches upcoming entries. Otherwise, CPU cache misses take a third of the time
+  // (measured with 256 keys and a million entries).
   void for_keys(std::span<const BlockKey> keys, const Namespace& space, auto&& use) const {
     constexpr size_t kAhead = 2 * kPrefetchAhead;
     // This ring buffer holds the hashes of the last kAhead keys.

@@ -4,9 +4,10 @@
 // To demote a block, call admits() and reserve(), copy the data, and call commit() or abort(). To
 // promote a block, call find() and then read().
 //
-// Any thread may call a Tier. Per-block methods usually run under a block table lock, so they must
-// not wait for a disk. The exception is read(). A tier may call TierIndex only from its own thread,
-// with no locks held.
+// Any thread may call a Tier. Per-block methods other than read() must not wait for a disk, because
+// the caller usually holds a block table lock.
+//
+// A tier may call TierIndex only from the tier's own thread, with no locks held.
 #pragma once
 
 #include <functional>
@@ -22,8 +23,8 @@ class TierIndex;
 
 // A TierRef locates a block in a tier. The same value is never reused for another block.
 struct TierRef {
-  // `generation` tells apart the blocks that occupy the same place at different times. It roughly
-  // follows the order in which blocks were written.
+  // A `place` can be reused, so `generation` distinguishes the new block from the old one. Blocks
+  // that were written later usually have higher generations.
   uint64_t generation = 0;
   uint64_t place = 0;
   bool operator==(const TierRef&) const = default;
@@ -44,7 +45,7 @@ struct TierStatus {
   uint64_t catch_ups = 0;
   Stamp next_victim = 0;  // Holds the last-access time of the block that the tier evicts next.
   bool admits_all = true;
-  // True if a write budget throttles the tier, which may then refuse blocks despite free space.
+  // True if the tier's write rate is limited. Such a tier may refuse blocks even when it has space.
   bool has_budget = false;
 };
 
@@ -57,9 +58,11 @@ class Tier {
  public:
   virtual ~Tier() = default;
   using Callback = std::function<void()>;
-  // Starts the tier's eviction thread. The tier calls `wake_evictor` when it may be ready for more
-  // blocks from DRAM. It calls `room_freed` after freeing space. A subclass must stop the thread in
-  // its destructor, because the thread calls virtual methods.
+  // Starts the tier's eviction thread. The thread calls virtual methods, so a subclass must stop it
+  // in its own destructor.
+  //
+  // The tier calls `wake_evictor` when it may be ready for more blocks from DRAM. It calls
+  // `room_freed` after freeing space.
   virtual void start(TierIndex& index, Callback wake_evictor, Callback room_freed) = 0;
 
   // Returns whether the tier accepts the block. `reused` means it was accessed after its put.
@@ -98,9 +101,8 @@ class Tier {
   // Returns whether a block chosen for eviction should still be evicted. The answer may be no if
   // the block has been accessed since it was chosen.
   virtual bool evicts(TierRef) const { return true; }
-  // Erases a block and returns its length, or 0 if the block was not stored. The tier normally
-  // journals the erasure. That is unnecessary after an eviction or a namespace clear, so those
-  // callers set `persisted` to skip it.
+  // Erases a block and returns its length, or 0 if the block was not stored. Set `persisted` if the
+  // journal already covers the deletion, as it does for evicted blocks and cleared namespaces.
   virtual int64_t erase(TierRef ref, bool persisted) = 0;
 
   // status() must not block, because the caller may hold the node's mutex.
@@ -116,21 +118,21 @@ class Tier {
   // ---- for a tier that outlives a restart
   // Returns a nonzero id for each of the tier's disks.
   virtual std::vector<uint64_t> ids() const { return {}; }
-  // Records this node startup on each disk. The masters use the startup history to detect a disk
+  // Records on each disk that the node has started. The masters use these records to detect a disk
   // with outdated contents (values/disk_history.h).
   virtual void begin_run() {}
   virtual void wait_run_durable(Nanos) {}
   virtual std::vector<DiskHistory> histories() const { return {}; }
-  // Saves on disk which cluster this node has joined. The argument is the id of that cluster's node
-  // list. histories() returns the id after a restart.
+  // Saves the cluster's membership id on disk. After a restart, histories() returns that id.
   virtual void remember_membership(uint64_t) {}
   enum class Change : uint8_t { kVersion, kTenant };
   virtual void persist(const Namespace&, Change) {}
   // Waits until all erasures so far would survive a restart. Returns false on timeout.
   virtual bool wait_durable(Nanos) { return true; }
-  // In a cluster, a tier starts offline, because clients may have removed some of its blocks while
-  // the node was down. release() brings the tier online. Pins that were saved on disk are then
-  // restored in the background.
+  // Brings the tier online. Its persistent pins are then restored in the background.
+  //
+  // In a cluster, a tier starts offline. It must first drop the blocks that clients removed while
+  // the node was down.
   virtual void release() {}
   virtual bool held_back() const { return false; }
 };

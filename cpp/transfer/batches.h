@@ -24,25 +24,23 @@ using KeySpan = std::span<const BlockKey>;
 struct PutRequest {
   KeySpan keys;
   size_t skip = 0;
-  std::span<const uint64_t> lengths;   // There is one block length for each of keys[skip..].
+  std::span<const uint64_t> lengths;   // lengths[i] is the size of the block for keys[skip + i].
   std::span<const std::string> texts;  // `texts` is empty, or has the original string of each key.
   uint32_t version = 0;
-  bool chain = true;  // If set, the put stops at the first block that finds no space.
+  bool chain = true;  // If set, the put stops at the first block that does not fit.
   // `attempt` identifies this put in later requests, such as its commit. Leave it zero to get a
   // random id.
   Id attempt{};
   std::string node{};    // A cluster client tries the node at this address first.
   uint8_t replicas = 1;  // `replicas` is the number of copies to keep of each block.
-  // A node remembers a long prompt's keys, so the client need not resend them with every put
-  // (node/registered_prefixes.h). `omitted` is the number of leading keys that the client did not
-  // send. Only the node sets this field.
+  // A client may omit a prompt's first keys if the node already knows them. The node then sets this
+  // field to the number of omitted keys (node/registered_prefixes.h).
   size_t omitted = 0;
-  // A node remembers the keys of a long prompt under an id. `after` is the id of the prefix that
-  // this put extends, and defaults to prefix_id(). Zero means that the node has none of the prefix.
+  // `after` is the id of the prompt prefix that this put extends. It defaults to prefix_id(). Pass
+  // zero if the node has none of the prefix.
   std::optional<uint64_t> after{};
-  // A client may start a put on the guess that its blocks are new. `confirm` checks the guess with
-  // the master, if possible while the node reserves space. If it returns false, the put is
-  // cancelled before any block data is sent.
+  // `confirm` asks the master whether the blocks are really new. If it returns false, the put is
+  // cancelled before any data is sent. The callback may run while the node reserves space.
   std::function<bool()> confirm{};
 
   bool is_confirmed() const { return !confirm || confirm(); }
@@ -58,7 +56,7 @@ struct GrantBatch {
     uint64_t length = 0;
     Stamp stamp = 0;
     Pool::Taken taken;
-    // A block is checksummed in fixed-size parts. Each entry is set once its part is written.
+    // parts[i] is the checksum of part i of the block. It is unset until that part is written.
     SmallVector<std::optional<uint32_t>, 2> parts;
     std::string text;
     // Returns the block's checksums, or an empty list if the block is not fully written.
@@ -75,15 +73,13 @@ struct GrantBatch {
   uint8_t replicas = 1;
   std::vector<Status> statuses;
   std::vector<Item> items;
-  // `skipped` holds the keys of the prompt's earlier blocks. A put that waits for space marks them
-  // as used on each retry, so that it does not evict its own prefix. The adaptive eviction policy
-  // also needs these keys.
+  // `skipped` holds the keys of the prompt's earlier blocks. Each retry of the put marks those
+  // blocks as recently used, so that the put does not evict its own prefix.
   std::vector<BlockKey> skipped;
-  // `skipped_depth` is the block index, within the prompt, of the first key in `skipped`.
+  // If skipped[0] is block 5 of the prompt, `skipped_depth` is 5.
   size_t skipped_depth = 0;
-  // `put_at` is the time of the put (from BatchClock). The node uses it to tell whether a key was
-  // removed before or after this put. The blocks' last-access times would not do, because they can
-  // be backdated.
+  // `put_at` is the time of the put (BatchClock). Unlike a last-access time, it is never backdated.
+  // The node uses it to tell whether a key was removed before or after the put.
   uint64_t put_at = 0;
   uint32_t writing = 0;   // `writing` counts the writers that are filling the slots.
   bool given_up = false;  // If set, the put is aborted when its last writer finishes.
@@ -92,8 +88,8 @@ struct GrantBatch {
   uint64_t num_granted() const {
     return static_cast<uint64_t>(std::ranges::count(statuses, Status::kOk));
   }
-  // Returns how many leading blocks the put may commit. After a successful write, that is all of
-  // them. After a timeout, the count stops at the first incomplete block. Other errors give zero.
+  // Returns how many blocks to commit, given the result of the write. A timeout keeps the blocks
+  // before the first incomplete one. Any other error keeps none.
   size_t num_kept(Status written) const;
 };
 
@@ -127,8 +123,7 @@ struct LeaseBatch {
   std::vector<uint32_t> deferred;
   uint64_t bytes = 0;
   uint32_t reading = 0;
-  // When a node dies, its local clients normally free its shared memory at once. A lease with
-  // `needs_pages` prevents that, so its blocks stay readable.
+  // If set, the lease keeps the node's shared memory readable even if the node dies.
   bool needs_pages = false;
   bool release_asked = false;
   bool revoked = false;

@@ -22,8 +22,7 @@ constexpr uint64_t kAloneBytes = uint64_t{512} << 10;
 // kAroundBytes is how much memory Linux maps by default on one read page fault ("fault-around").
 constexpr size_t kAroundBytes = size_t{64} << 10;
 
-// A checksum cannot verify just some of the bytes that it covers. To read such slices, read_range()
-// copies whole blocks into a scratch buffer of at least kScratchBytes.
+// Some strided reads copy whole blocks into a scratch buffer. kScratchBytes is its minimum size.
 constexpr uint64_t kScratchBytes = uint64_t{4} << 20;
 
 // A Unit is one task for a copy thread: bytes [first, end) of a block. In a strided read, it covers
@@ -32,7 +31,7 @@ struct Unit {
   size_t item;
   uint64_t first;
   uint64_t end;
-  uint64_t offset;  // `offset` is the position of these bytes in the caller's block.
+  uint64_t offset;  // `offset` is where the task's data starts in the caller's buffer.
   uint64_t count = 1;
   uint64_t stride = 0;
   bool done = false;
@@ -59,8 +58,8 @@ void add_units(size_t item, ByteRange range, uint64_t length, uint64_t part_byte
 
 enum class Direction { kWrite, kRead };
 
-// Triggers the page faults for memory that is about to be written, by reading it. A write fault
-// maps only one page. A read fault also maps the nearby pages as writable, so fewer faults occur.
+// Pre-faults memory before a write. Reading is the faster way to do that: a read fault maps several
+// writable pages, while a write fault maps only one.
 void enter_by_reading(std::span<const uint8_t> memory) {
   for (size_t at = 0; at < memory.size(); at += kAroundBytes)
     static_cast<void>(*static_cast<const volatile uint8_t*>(&memory[at]));
@@ -97,9 +96,9 @@ class Pieces {
   MemoryCursor theirs_;
 };
 
-// The caller's block may consist of many tiny fragments, for example if attention heads are
-// interleaved. This class copies such a block in address order, through a buffer that fits in the
-// CPU cache. That is 1.4 times as fast as copying one head at a time.
+// This class copies a block that has many tiny fragments, such as interleaved attention heads. It
+// works in address order, through a buffer that fits in the CPU cache. That is 1.4 times as fast as
+// copying one head at a time.
 template <Direction direction>
 class Gathered {
  public:
@@ -138,14 +137,13 @@ class Gathered {
   }
 
   MemoryCursor theirs_;
-  uint64_t left_;  // left_ is the number of bytes to copy after the chunk that is now in buffer_.
+  uint64_t left_;  // `left_` counts the bytes that remain after the current chunk.
   size_t at_ = 0;
   size_t end_ = 0;
   alignas(64) std::array<uint8_t, size_t{32} << 10> buffer_;
 };
 
-// Copies one unit of work between a slot and the caller's memory, and computes a checksum for each
-// fixed-size part of the block.
+// Runs one copy task, and passes the checksums of the copied data to the `per_part` callback.
 template <Direction direction, class PerPart>
 void copy_unit(uint8_t* base, std::span<const Extent> extents, const BlockMemory& memory,
                uint64_t memory_offset, const Unit& unit, uint64_t part_bytes, PerPart&& per_part) {
@@ -351,8 +349,8 @@ GetOutcome read_range(const LeaseBatch& leases, const Memories& blocks, ByteRang
   if (range.stride == 0 || gpu_of(blocks) != nullptr ||
       (strides && std::ranges::none_of(leases.items, cut)))
     return read(0, blocks, range);
-  // The callback cannot read or verify just the requested slices of a block. Read whole blocks into
-  // a scratch buffer, and copy the slices from there.
+  // Either `read` does not support strides, or the requested slices do not line up with the
+  // checksums. Read whole blocks into a scratch buffer, and copy the slices from there.
   GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);
   outcome.too_small = find_too_small(leases, 0, blocks, range);
   if (outcome.too_small) return outcome;

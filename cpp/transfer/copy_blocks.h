@@ -20,8 +20,9 @@ Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, Grant
 // Copies a byte range of each leased block to the caller's buffers, and verifies the checksums. It
 // starts at leases.items[first]. If a block fails, its buffer is zeroed.
 //
-// A block is checksummed in fixed-size parts, and `range` must cover whole parts. The caller must
-// also keep the node from reusing the blocks' memory during the read, or detect the reuse later.
+// REQUIRES: `range` starts and ends on checksum boundaries.
+//
+// The node might reuse a block's memory during the read. The caller must prevent or detect that.
 GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& leases, size_t first,
                        const Memories& blocks, ByteRange range, const CallLimits& limits,
                        uint64_t at = 0, const std::vector<bool>& done = {});
@@ -31,7 +32,7 @@ GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& lease
 void checksum_slots(uint8_t* segment, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                     std::span<const size_t> some, ByteRange range);
 // Verifies a byte range of the given blocks, and returns the indices of the corrupt ones. If the
-// range includes only some of the bytes that a checksum covers, the whole block is verified.
+// range is not aligned to checksum boundaries, the whole block is verified.
 std::vector<size_t> find_corrupt(uint8_t* segment, Copier& copier,
                                  std::span<const std::optional<Found>> items,
                                  std::span<const size_t> some, ByteRange range);
@@ -44,8 +45,8 @@ using ReadLeased = std::function<GetOutcome(size_t first, const Memories& blocks
 GetOutcome read_range(const LeaseBatch& leases, const Memories& blocks, ByteRange range,
                       bool strides, const ReadLeased& read);
 
-// Checks that the destinations are large enough for the leased blocks from index `first` on. If one
-// is too small, returns its index and the size needed.
+// Finds the first destination buffer that is too small, and returns its index and the size needed.
+// blocks[i] is the buffer for leases.items[first + i].
 std::optional<std::pair<size_t, uint64_t>> find_too_small(const LeaseBatch& leases, size_t first,
                                                           const Memories& blocks, ByteRange range);
 
