@@ -38,14 +38,17 @@ class DeviceStream {
   DeviceStream(const DeviceStream&) = delete;
   DeviceStream& operator=(const DeviceStream&) = delete;
 
-  // Returns one of the two staging buffers (`half` is 0 or 1), grown to at least `bytes`. The CPU
-  // can work on one buffer while the GPU copies the other. On failure it returns null and sets
-  // `error`.
+  // There are two staging buffers, so that the CPU can work on one while the GPU copies the other.
+  //
+  // Grows buffer 0 or 1 to at least `bytes`, and returns it. Returns null and sets `error` on
+  // failure.
   // REQUIRES: no copy is in flight on this buffer.
   uint8_t* memory(size_t half, uint64_t bytes, std::string* error);
 
-  // copy() starts asynchronous copies by DMA, launch() uses the kernel, and move() picks one of the
-  // two. On failure they return false and set `error`, but some copies may have started.
+  // These methods start asynchronous copies. copy() uses DMA, launch() uses the gather/scatter
+  // kernel, and move() chooses between the two.
+  //
+  // On failure the methods return false and set `error`. Some copies may already have started.
   //
   // REQUIRES: the stream is idle, the destinations do not overlap, and no copy crosses the boundary
   // of a pinned memory range.
@@ -53,8 +56,8 @@ class DeviceStream {
   bool move(std::span<const BlockSpan> spans, FlatStride flat, GpuFlow flow, std::string* error);
   bool launch(std::span<const BlockSpan> spans, FlatStride flat, GpuFlow flow, std::string* error);
 
-  // Waits for all started copies. There is no deadline, because a GPU copy cannot be cancelled, and
-  // no other work is queued on this stream.
+  // Waits for the copies to finish; nothing else runs on this stream. There is no deadline, because
+  // a GPU copy cannot be cancelled.
   bool wait(std::string* error);
 
  private:

@@ -5,9 +5,10 @@
 // Each byte range to copy is divided into tiles, and a warp copies one tile at a time. The warp
 // accesses host memory sequentially, to fill whole PCIe packets.
 //
-// The kernel's entry point is in gather_scatter.cu. This header is also used by host code, and has
-// no #includes, because NVRTC has no standard library. After changing the code, run make_ptx.py and
-// then tests/cpp/translate_ptx.py.
+// Both host code and the kernel (gather_scatter.cu) use this header. It has no #includes, because
+// NVRTC has no standard library.
+//
+// After changing the code, run make_ptx.py and then tests/cpp/translate_ptx.py.
 #pragma once
 
 #ifdef __CUDACC__
@@ -65,8 +66,8 @@ struct Move {
   u32 first_tile;
   u32 end_tile;
   u32 shape;
-  // Each load and store moves this many bytes: 1, 2, 4, 8 or 16. All addresses and lengths of the
-  // copy are multiples of it.
+  // `word_bytes` is the size of each memory access: 1, 2, 4, 8 or 16 bytes. All addresses and
+  // lengths in the copy are multiples of this size.
   u32 word_bytes;
 };
 

@@ -29,15 +29,14 @@ class GpuCall {
   GpuCall& operator=(const GpuCall&) = delete;
 
   const Device& device() const { return device_; }
-  // Returns how many bytes a put copies from the GPU at a time. The CPU checksums one such slice
-  // while the GPU copies the next. Smaller slices would need more driver calls, and larger ones
-  // would leave the CPU and GPU waiting for each other.
+  // A put copies its data in slices of this size, so that the CPU can checksum one slice while the
+  // GPU copies the next. The size balances this overlap against the number of driver calls.
   uint64_t save_slice_bytes() const { return std::max(uint64_t{4} << 20, bytes_ / 20); }
 
-  // The engine's kernels may still be using the KV cache when a put or get starts. This callback
-  // waits for them to finish, and sets `*waited` if it had to block. Install it before other
-  // threads use the GpuCall.
+  // This callback waits until the engine's kernels have finished with the KV cache. It sets
+  // `*waited` if it had to block.
   using EngineWait = std::function<Status(bool* waited, std::string* error)>;
+  // Call this before other threads use the GpuCall.
   void set_engine_wait(EngineWait wait) { engine_wait_ = std::move(wait); }
   // Waits for the engine's pending kernels, and returns true if the KV cache is now safe to access.
   // REQUIRES: the GPU's context is current.

@@ -41,9 +41,8 @@ class MoveTable {
   MoveTable(std::span<const BlockSpan> spans, FlatStride flat);
 
   uint64_t bytes() const;
-  // Writes the copy kernel's input arrays to `host`, and returns the kernel's launch argument. The
-  // kernel will look for the arrays at the address `device`, so the caller must get them there
-  // before the launch.
+  // Writes the kernel's input arrays to `host`, and returns its launch argument. Before the launch,
+  // the caller must make the arrays available at the GPU address `device`.
   kernel::Launch write(uint8_t* host, uint64_t device, bool to_gpu) const;
 
  private:

@@ -66,7 +66,7 @@ void Packing::lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
   // `gapped` lists the array dimensions that have gaps in GPU memory. One DMA copy cannot span a
   // gap, so add_pieces() loops over these dimensions.
   std::vector<StridedRun::Dim> gapped;
-  // For each dimension that has gaps on the GPU, `steps` holds its stride in the staging buffer.
+  // steps[i] is the stride of dimension gapped[i] in the staging buffer.
   std::vector<uint64_t> steps;
   for (const size_t i : order) {
     const auto [count, stride] = run.dims[i];

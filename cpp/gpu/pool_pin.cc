@@ -29,9 +29,8 @@ constexpr int kPausesForCallsMax = 20;
 // Pinning host memory needs GPU memory for page tables. The pinning thread pauses while the GPU has
 // less than 256 MiB free.
 constexpr size_t kGpuSpareBytes = size_t{256} << 20;
-// Pinning a chunk of host memory should cost at most 4 MiB of GPU memory. Its page tables need only
-// 64 KiB, but the driver allocates 2 MiB at a time. If free GPU memory drops by more than 4 MiB,
-// assume that the inference engine took the rest.
+// Pinning a chunk should use at most this much GPU memory, so any excess is attributed to the
+// engine. (The page tables need only 64 KiB, but the driver allocates 2 MiB at a time.)
 constexpr uint64_t kChunkCostBytesMax = uint64_t{4} << 20;
 
 // The inference engine counts as idle if it has started no step or transfer for this long. Pinning
@@ -90,8 +89,8 @@ struct PoolPin::Worker {
            driver.worked(driver.memory_info(&spare, &total), "report the GPU's free memory", error);
   }
 
-  // Pinning host memory uses GPU memory for page tables. Returns true if one more chunk fits both
-  // the configured budget and the GPU's free memory. Otherwise the caller should try again later.
+  // Returns whether another chunk can be pinned now. Its GPU page tables must fit in both the
+  // configured budget and the GPU's free memory.
   bool has_room(std::string* error) {
     const uint64_t budget = device.paths().pin_budget_bytes;
     if (device.pin_cost_bytes().load() + kChunkCostBytesMax > budget) {

@@ -79,8 +79,8 @@ class Tester {
         !driver.worked(driver.find_kernel(&paths.kernel, module, kernel::kName), "find the kernel",
                        &error))
       return false;
-    // Run the kernel on contiguous ranges of five lengths, to test its 16-, 8-, 4-, 2- and 1-byte
-    // accesses. The 640-byte case also has enough data to make a warp loop more than once.
+    // These five lengths make the kernel use 16-, 8-, 4-, 2- and 1-byte accesses. The 640-byte case
+    // is large enough that a warp needs several iterations.
     return std::ranges::all_of(std::array{640, 24, 12, 6, 3},
                                [this](int piece) { return by_launch(flat_, piece); });
   }
@@ -178,6 +178,7 @@ SelfTest run_self_test(const Device& device, GpuPaths* paths) {
     return {"", tester};
   }
   if (!tester->plain_copies()) return {tester->error, tester};
+  // Skip the remaining tests if the user has turned the copy kernel off.
   if (!paths->why_staged.empty()) return {"", tester};
   tried.batches = device.driver().copy_batch != nullptr;
   if (tried.batches && !tester->batched_copies()) {

@@ -18,8 +18,7 @@ struct SelfTest {
   std::shared_ptr<void> memory;
 };
 
-// Tests each way of copying to and from the GPU, and records in `paths` which ones work. If the
-// user has turned the copy kernel off (`paths->why_staged` is set), only plain copies are tested.
+// Tests each way of copying to and from the GPU, and records in `paths` which ones work.
 SelfTest run_self_test(const Device& device, GpuPaths* paths);
 
 }  // namespace kvstore

@@ -18,14 +18,14 @@ constexpr Nanos kStableTime = 600'000 * kMillisecond;
 // Old lookups gradually count less towards the hit ratio. Their weight falls by a factor of e every
 // six hours.
 constexpr double kFadeNanos = 6 * 3600e9;
-// A lookup is left out of the curve if it has implausibly many sampled keys. The limit is
-// 4 * expected + kUnlikely.
+// A lookup is ignored if it has far more sampled keys than expected. This margin allows for random
+// variation.
 constexpr size_t kUnlikely = 24;
 // The sampling rate is adjusted so that the store holds kHeldMin to kHeldMax sampled keys.
 constexpr size_t kHeldMin = 256, kHeldMax = 2048, kSeenMax = 8 * kHeldMax;
 
-// Returns a key's id in the simulated caches. The id keeps the hash bits that is_sampled() tests,
-// so that function can be called on the id without the key.
+// Returns a key's id in the simulated caches. The id keeps the hash bits that decide whether the
+// key is sampled, so is_sampled() also works on the id.
 uint64_t sample_name(const BlockKey& key, uint64_t seed) {
   constexpr uint64_t kHashBits = (uint64_t{1} << 40) - 1;
   return (lot_of(key) & ~kHashBits) | (block_name(key, seed) & kHashBits);
@@ -153,8 +153,8 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
     for (const auto& shadow : shadows_) shadow->misses = 0;
     asked_ = really_missed_ = window_ = idle_ = 0;
   }
-  // If the SSD is larger than DRAM, simulate the SSD's eviction policy. The SSD follows the
-  // adaptive policy if that is configured, and otherwise uses LRU.
+  // Simulate the eviction policy of the larger tier. The SSD uses LRU unless adaptive eviction is
+  // configured.
   const bool by_age = size.ssd_bytes > size.dram_bytes && size.policy != PolicyKind::kAdaptive;
   const PolicyKind policy = by_age ? PolicyKind::kLru : size.policy;
   if (shadows_.empty() || policy != policy_) restart(size, policy, now);
@@ -177,8 +177,8 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   for (size_t i = 0; i < shadows_.size(); ++i) {
     PolicyCache& cache = shadows_[i]->cache;
     if (shift > before) cache.remove_if([&](uint64_t name) { return !is_sampled(name, shift); });
-    // Limit the size of each simulated cache. The limit is reached only while the real store is
-    // mostly empty. Nothing is evicted then, so the result stays the same.
+    // Cap the size of the simulated cache. Only a mostly empty store reaches the cap, and such a
+    // store evicts nothing, so the hit ratio is unaffected.
     cache.set_capacity(static_cast<size_t>(kFactors[i] * std::min<double>(sampled, 4 * kHeldMax)));
   }
   // Lookups normally wait briefly, so that they can be simulated in time order. If the queue is
@@ -200,9 +200,8 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
   evicted_before_ = eviction_records_.num_evicted();
 }
 
-// Corrects the recent estimates of how many blocks the store held. They may have left out this
-// block, because another master reported it late. Without the correction, a store that evicts
-// blocks within seconds would look too small.
+// Another master may report a block late. This function adds the block to the earlier estimates of
+// the store's size. Otherwise a store that evicts blocks within seconds would look too small.
 void Curve::count_late(const BlockKey& key, const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   if (counts_.empty() || counts_.back().time < match.time || !is_sampled(lot_of(key), shift))
@@ -270,9 +269,8 @@ void Curve::choose_shift(size_t held, bool overloaded, Nanos now) {
   shift_.store(shift);
 }
 
-// Runs one prefix lookup through the simulated caches, and counts their misses. Counting hits would
-// be noisier: one popular system prompt can cause most hits, and its keys may or may not be
-// sampled.
+// Runs one prefix lookup through the simulated caches, and counts the misses. Counting hits would
+// be noisier, because most hits can come from a few popular keys, which the sample may not include.
 void Curve::replay(const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   std::vector<uint64_t> names;
@@ -290,14 +288,12 @@ void Curve::replay(const wire::SampledMatch& match) {
   }
 }
 
-// Adjusts the simulated hit ratios towards the hit ratio that the real store achieved. The
-// simulation tends to be optimistic. In the real store, evicting a block from the middle of a
-// prompt also makes all later blocks useless.
+// Adjusts the simulated hit ratios towards the real one. The simulation tends to be optimistic,
+// because a real prompt loses all hits after its first evicted block.
 Curve::Ratios Curve::calibrated(Ratios ratios) const {
   constexpr size_t kToday = 2;
-  // Keep the correction small, so that it cannot hide a large simulation error. Each point on the
-  // curve moves at most 30% of the way to its neighbour. That is like changing the cache size by
-  // about a fifth.
+  // Calibration moves each point of the curve at most 30% of the way to its neighbour. A larger
+  // move could hide a serious simulation error.
   constexpr double kSlideMax = 0.3;
   const double real = 1 - really_missed_ / asked_;
   const bool down = real < ratios[kToday];
@@ -309,8 +305,8 @@ Curve::Ratios Curve::calibrated(Ratios ratios) const {
   if (next[kToday] == ratios[kToday]) return ratios;
   const double slide =
       std::clamp((real - ratios[kToday]) / (next[kToday] - ratios[kToday]), 0.0, kSlideMax);
-  // If the hit ratio barely depends on the cache size, apply less of the correction. Otherwise a
-  // little noise in the hit ratio would be mistaken for a large error in the cache size.
+  // If the curve is nearly flat, make a smaller adjustment. On a flat curve, a little noise in the
+  // hit ratio looks like a large error in the cache size.
   const double trust = std::min(1.0, std::abs(next[kToday] - ratios[kToday]) / 0.05);
   for (size_t i = 0; i < ratios.size(); ++i) ratios[i] += trust * slide * (next[i] - ratios[i]);
   return ratios;

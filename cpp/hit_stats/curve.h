@@ -4,12 +4,11 @@
 // A sample of the keys is replayed through small simulated caches (shadow caches). They run the
 // store's eviction policy at 0.25 to 8 times the store's capacity.
 //
-// To learn how many blocks fit in the store, Curve counts the sampled keys that the store holds and
-// scales the count up. It therefore does not have to model the space used by ranks, replicas, KV
-// groups or rounding.
+// Curve estimates the store's capacity in blocks by counting the sampled keys in the store. It
+// therefore needs no model of the space used by TP ranks, replicas, KV groups or rounding.
 //
-// Each master sees only some of the lookups, so the masters send each other their samples. A master
-// waits briefly for these to arrive, and then simulates all lookups in time order.
+// Each master sees only some of the lookups, so the masters exchange their samples. The simulation
+// runs with a short delay, so that it can process all samples in time order.
 //
 // Any thread may call a Curve. It owns a background thread, which starts with the first sample and
 // sleeps while none is queued. The Holdings and EvictionRecords must outlive that thread.
@@ -80,8 +79,8 @@ class Curve {
   // One key in 2^shift_ is sampled. All masters must sample the same keys, so each proposes a value
   // (wish_), and the largest proposal wins.
   std::atomic<unsigned> shift_{0}, wish_{0};
-  // A lookup with no sampled key is not simulated, but it still counts towards the hit ratio. Its
-  // requested and missed blocks are summed here, and added to the next sampled lookup.
+  // Some lookups contain no sampled key. These counters record how many blocks such lookups
+  // requested and missed, so that the hit ratio still includes them.
   std::atomic<uint64_t> blocks_{0}, missed_{0};
 
   mutable std::mutex mutex_;
@@ -107,9 +106,8 @@ class Curve {
   PolicyKind policy_ = PolicyKind::kLru;
   // capacity_ is the estimated number of prompt blocks that fit in the store, or zero if unknown.
   double capacity_ = 0;
-  // asked_ and really_missed_ count the blocks requested and missed in the real store. window_ is
-  // the measurement time in nanoseconds, and idle_ is the part without traffic. All four decay at
-  // the same rate as the simulated miss counts.
+  // These totals describe the real store, and decay over time like the simulated ones. asked_ and
+  // really_missed_ are in blocks. window_ (elapsed time) and idle_ are in nanoseconds.
   double asked_ = 0, really_missed_ = 0, window_ = 0, idle_ = 0;
   bool full_ = false;
   Nanos began_ = 0, faded_ = 0, raised_ = 0;

@@ -1,6 +1,7 @@
 // EvictionRecords remembers why and when blocks left the store, so that misses can be explained.
-// Each eviction takes 8 bytes, and the table has about half as many entries as the store has
-// blocks. For 1 key in 32, a second table remembers evictions eight times as long.
+//
+// The main table has about one 8-byte entry for every two blocks in the store. A second table
+// samples 1 key in 32, and remembers evictions eight times as long.
 //
 // The table stores only 28 bits of each block's hash. About one lookup in 30 million therefore
 // finds another block's eviction by mistake.
@@ -28,8 +29,8 @@ class EvictionRecords {
     Nanos when;
   };
   std::optional<Known> find(uint64_t name) const;
-  // Returns a time after which all evictions are still remembered. If `sampled` is true, the answer
-  // covers only the 1 key in 32 whose evictions are remembered for longer.
+  // Returns the time up to which evictions may have been forgotten. Pass true for `sampled` to ask
+  // about the sampled keys, which have a longer history.
   Nanos horizon(bool sampled) const { return time_of(horizons_[sampled ? 1 : 0].load()); }
   Nanos start() const { return start_; }
   void fit(uint64_t held_blocks) { held_.store(held_blocks, std::memory_order_relaxed); }

@@ -151,8 +151,8 @@ bool HitStats::add_client_counters(Space& space, const wire::ClientCounters& cli
     for (size_t i = 0; !chain && i < keys.size(); ++i)
       unreachable += count_lookup(space, {&keys[i], 1}, i < hits ? 1 : 0, cut_off, now);
   }
-  // Failed reads are subtracted from the hits, so never count more failed reads than hits. A client
-  // can report more, because another master may have answered some of its lookups.
+  // Failed reads are later subtracted from the hits, so cap them at the number of hits. The cap is
+  // needed because another master may have counted some of this client's hits.
   const std::lock_guard lock(mutex_);
   uint64_t left = space.dram_hits.load() + space.ssd_hits.load() -
                   std::reduce(space.unread.begin(), space.unread.end());
@@ -182,8 +182,7 @@ std::optional<EvictionRecords::Known> HitStats::find(const Space& space, const B
 }
 
 // A prefix lookup stops at the first missing block, so later blocks miss for the same reason. For
-// example, if block 3 of 10 stored blocks was evicted, blocks 3 to 10 all count as evicted. Blocks
-// that were never stored are counted separately.
+// example, if 10 blocks were stored and block 3 was evicted, blocks 3 to 10 all count as evicted.
 wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_only,
                                   Nanos now) const {
   wire::Explained why;
@@ -191,8 +190,7 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
   const Nanos horizon = eviction_records_.horizon(false);
   const auto sampled = std::ranges::find_if(missing, is_remembered_long);
   why.remembers = now - (sampled == missing.end() ? horizon : eviction_records_.horizon(true));
-  // Returns true if this key was evicted so long ago that other evictions from that time may have
-  // been forgotten. In that case, assume that its neighbours in the prompt were evicted with it.
+  // The eviction history is complete only after `horizon`. An eviction before that counts as old.
   const auto is_old = [&](const BlockKey& key) {
     const auto known = find(space, key, named_only);
     return known && known->when <= horizon;
@@ -201,6 +199,8 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
     why.cause = Cause::kNodeAway;
   } else {
     auto known = find(space, missing.front(), named_only);
+    // Old evictions are remembered only for a sample of the keys. If this key has no record, assume
+    // that it was evicted together with the next sampled key.
     if (!known && sampled != missing.end() && is_old(*sampled))
       known = find(space, *sampled, named_only);
     if (!known) return why;
@@ -213,9 +213,8 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
     return find(space, key, named_only) || holdings_.holds(key, space.seed) ||
            (!named_only && holdings_.is_away(key));
   });
-  // Old evictions are remembered only for sampled keys, so estimate how much of the prompt was once
-  // stored. Suppose that blocks 40 and 72 are sampled, and only block 40 is known to have been
-  // evicted. Then assume that the prompt was stored up to the midpoint, block 56.
+  // Old evictions are remembered only for sampled blocks, so interpolate between them. For example,
+  // if block 40 was once stored and block 72 was not, assume that the stored prefix ended at 56.
   for (const auto exact = end; end != missing.end();) {
     const auto next = std::find_if(end, missing.end(), is_remembered_long);
     if (next == missing.end() || !is_old(*next)) {

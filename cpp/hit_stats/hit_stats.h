@@ -24,8 +24,8 @@ class HitStats {
   static constexpr uint32_t kBlockTokensMax = 1 << 20;
   struct Space {
     explicit Space(std::string its_digest) : digest(std::move(its_digest)), seed(seed_of(digest)) {}
-    // Records the block size in tokens, and ignores later changes. The token counters are computed
-    // from the block size, so a smaller size would make them go backwards.
+    // Sets the number of tokens per block. Only the first value is kept, because a change could
+    // make the token counters go backwards.
     void note_block_tokens(uint32_t tokens) {
       uint32_t none = 0;
       if (block_tokens.load(std::memory_order_relaxed) == 0 && tokens <= kBlockTokensMax)
@@ -36,8 +36,8 @@ class HitStats {
     std::atomic<uint32_t> block_tokens{0};
     std::atomic<uint64_t> dram_hits{0}, ssd_hits{0};
     std::array<std::atomic<uint64_t>, kNumCauses> missed{};
-    // These two counters are the blocks requested and found in the prefix lookups that this server
-    // answered. Lookups that clients report through add_client_counters() are not included.
+    // These counters record how many blocks were requested and found in prefix lookups. They cover
+    // only the lookups that this server answered itself.
     std::atomic<uint64_t> match_requested{0}, match_hits{0};
     std::atomic<Nanos> next_mark{0};
     // HitStats::mutex_ guards the fields below.
@@ -61,12 +61,12 @@ class HitStats {
   void count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now);
   // Adds a client's counters. Returns false, and adds nothing, if the message is malformed.
   bool add_client_counters(Space& space, const wire::ClientCounters& client_counters, Nanos now);
-  // Returns how long the statistics have been collected.
+  // Returns the length of time that the statistics cover.
   Nanos period(Nanos now) const { return now - eviction_records_.start(); }
   // Explains why the first key in `missing` is not in the store.
   //
-  // The master does not always know which namespace a lost block belonged to, for example after a
-  // node fails. Pass true for `named_only` to leave such blocks out of the explanation.
+  // Some lost blocks are recorded without a namespace, for example after a node fails. If
+  // `named_only` is true, those records are ignored.
   wire::Explained explain(const Space& space, Keys missing, bool named_only, Nanos now) const;
   // Remembers why a block left the store, when the block's namespace is unknown.
   void add_unnamed(const BlockKey& key, Cause cause, Nanos now);

@@ -60,8 +60,7 @@ class Recorder {
 
  private:
   static constexpr size_t kRecordingsMax = 4;
-  // The buffer's size limit is counted in keys. Each recorded lookup also stores a time and a
-  // namespace, and that overhead counts as 6 keys.
+  // A lookup's timestamp and namespace count as this many keys towards the buffer's size limit.
   static constexpr size_t kNamesBeside = 6;
   std::atomic<bool> any_{false};
   std::mutex mutex_;

@@ -22,8 +22,8 @@ class Calls {
  public:
   // A Value is a request or its answer. For an admin call, both are JSON strings.
   //
-  // Clearing a namespace raises its version number. The client sends the lowest version that it
-  // will accept. The master answers with the new version, or with 0 on failure.
+  // For a call that clears a namespace, both values are namespace versions. The request is the
+  // lowest acceptable version. The answer is the new version, or 0 on failure.
   using Value = std::variant<std::string, uint32_t>;
   struct Call {
     uint64_t name = 0;

@@ -26,8 +26,8 @@ class ClientComplaints {
     failed_lately_ += said.failed_removals;
     failed_ += said.failed_removals;
   }
-  // Call this when the master itself loses contact with a node. It discards the clients' reports
-  // that the node is unreachable, because the node is at fault and not the clients' network.
+  // Drops the clients' reports that a node is unreachable. Call this when the master loses contact
+  // with the node too, which shows that the clients' network is not at fault.
   void on_silence(uint64_t epoch) {
     const std::lock_guard lock(mutex_);
     unreachable_.erase(epoch);

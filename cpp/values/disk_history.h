@@ -7,8 +7,8 @@
 //   3. The node deletes a block, and stops.
 //   4. The operator restores the snapshot. It lacks the new id, so the masters reject the disk.
 //
-// A disk snapshot may also be taken while the node is running. To detect that such a snapshot is
-// out of date, the masters remember how far the node has written the disk's journal.
+// The masters also remember the latest position of the disk's journal. This lets them detect an old
+// snapshot even if it was taken while the node was running.
 #pragma once
 
 #include <algorithm>
@@ -18,8 +18,8 @@
 namespace kvstore {
 
 struct DiskPosition {
-  // A node that wipes a disk at startup records this special id on it. The id tells the masters
-  // that the disk holds no outdated blocks. The node erases the id before it writes new blocks.
+  // This special id tells the masters that the disk was wiped at startup, and so holds no outdated
+  // blocks. The node erases the id before it writes new blocks.
   static constexpr uint64_t kEmptied = 0;
   uint64_t run = 0;  // `run` is a random id that the node writes to the disk each time it starts.
   // `number` is the sequence number of the last journal transaction that the node process wrote.
@@ -31,8 +31,8 @@ struct DiskPosition {
 struct DiskHistory {
   // A node adds a random id to its disk each time it starts. The disk holds at most this many ids.
   static constexpr uint32_t kRunsMax = 1024;
-  // A node writes a new id to its disk at each start, and keeps this many recent ids. The older ids
-  // let a master recognize the disk even after that master was restored from a backup.
+  // A disk keeps the ids of this many recent node processes. If a master is restored from a backup,
+  // it needs the older ids to recognize the disk.
   static constexpr uint32_t kRunsKept = 32;
   uint64_t disk = 0;  // `disk` is the disk's id, as returned by Tier::ids().
   // The list has one entry per node process that used the disk, oldest first. It is never empty.
@@ -41,8 +41,8 @@ struct DiskHistory {
   // node list (master/member_records.h).
   uint64_t membership_id = 0;
 
-  // Returns whether the disk is at least as new as the journal transaction `position`. An older
-  // disk may still hold deleted blocks. A freshly wiped disk always passes.
+  // Returns true if the disk's journal has reached `position`, or if the disk was just wiped.
+  // Otherwise the disk is out of date, and may still hold deleted blocks.
   bool includes(const DiskPosition& position) const {
     return std::ranges::any_of(runs, [&](const DiskPosition& own) {
       return own.run == DiskPosition::kEmptied ||

@@ -12,15 +12,14 @@ namespace kvstore {
 
 class Interrupt {
  public:
-  // `mine` lets this thread check whether its Python caller has received Ctrl-C. It is null if the
-  // current call cannot be interrupted.
+  // `mine` points to this thread's Interrupt. It is null if the current call cannot be interrupted.
   static inline thread_local Interrupt* mine = nullptr;
 
   // Returns whether this thread's call has been interrupted.
   // REQUIRES: no lock is held, because a Python signal handler may run arbitrary code.
   static bool look() { return mine != nullptr && mine->seen(); }
-  // Runs the `wait` callback with the GIL released. Use it when an operation that is normally fast,
-  // and therefore keeps the GIL, has to block.
+  // Runs `wait` with the GIL released. Fast operations keep the GIL, so they must use this function
+  // if they have to block.
   static void block(const std::function<void()>& wait) {
     mine == nullptr ? wait() : mine->run_blocking(wait);
   }

@@ -60,8 +60,8 @@ struct Candidate {
   // Returns how long an unused block survives on this node. A node with free space evicts nothing,
   // so the result is infinite.
   double age() const {
-    // A full node is still a good target if it can evict the blocks of a tenant that is over quota.
-    // This huge value ranks such a node just behind the nodes with free space.
+    // If a tenant is over its quota on this node, the node can make room at that tenant's expense.
+    // Rank the node just behind those that have free space.
     constexpr double kBeyondAnyAge = 1e20;
     if (load.free_bytes == 0 && load.excess_bytes > 0) return kBeyondAnyAge;
     return load.free_bytes > 0 ? std::numeric_limits<double>::infinity()
@@ -93,9 +93,8 @@ inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, u
   }
 }
 
-// The adaptive eviction policy marks some blocks as worth keeping. This function steers a put away
-// from nodes that would have to evict such blocks. If every node would have to, it favors the node
-// with the most room.
+// Steers a put towards nodes that can store it without evicting blocks that the adaptive policy
+// wants to keep. If no node can, the node with the most room is preferred.
 inline void prefer_spare_room(std::span<Candidate> nodes, uint64_t bytes) {
   uint64_t most = 0;
   for (const Candidate& node : nodes) {
@@ -149,7 +148,7 @@ class PlacementRule {
   const uint64_t host_;
   bool by_age_;
   double oldest_ = 0;
-  // `local_` is the longest time that an unused block survives on any node of the caller's host.
+  // `local_` is the highest age() among the nodes on the caller's host.
   double local_ = -1;
 };
 
@@ -159,8 +158,7 @@ class PlacementRule {
 inline std::vector<size_t> place(const BlockKey& key, std::span<const Candidate> nodes,
                                  uint64_t host, Placement placement = Placement::kAge) {
   const PlacementRule rule(nodes, host, placement);
-  // Sort the nodes by health, then by placement priority, then by hash score. The bool is set later
-  // to spread replicas over hosts.
+  // Each node's sort key is (health, host already used, priority, hash score).
   std::vector<std::tuple<int, bool, int, double>> ranks;
   ranks.reserve(nodes.size());
   for (const Candidate& node : nodes) {

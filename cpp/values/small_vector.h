@@ -87,8 +87,8 @@ class SmallVector {
   size_t capacity_ = N;
 };
 
-// A node's block table is split by key into 64 parts, called stripes. StripeItems lists the blocks
-// that have changed in one stripe. Keys spread over all stripes, so the list is usually short.
+// StripeItems lists the changed blocks in one stripe (shard) of a node's block table. The table has
+// 64 stripes, so each list is usually short.
 template <class T>
 using StripeItems = SmallVector<T, 8>;
 

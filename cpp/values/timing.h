@@ -18,7 +18,7 @@ struct SessionTiming {
   // A client allows at least this long for a background reconnect or health probe. A failed attempt
   // is retried, so the timeout need not be generous.
   Nanos reconnect = 1'000 * kMillisecond;
-  // A handshake moves on to the next master or network path after this long, if there is one.
+  // If a handshake takes this long, the client tries the next master or network path, if any.
   Nanos next_address = 1'000 * kMillisecond;
   // A client waits this long after a failed handshake. The backoff doubles with each failure.
   Nanos first_backoff = 10 * kMillisecond;
@@ -62,8 +62,8 @@ struct CallTiming {
 struct ClusterTiming {
   // A client sleeps this long between retries, for example while it waits for a node to respond.
   Nanos cluster_retry = 10 * kMillisecond;
-  // A lookup gives the master at least this long to answer, and then asks the nodes directly. The
-  // value is capped at half of the lookup's timeout.
+  // If the master is slow to answer a lookup, the client asks the nodes directly. The master gets
+  // at least this long, or half of the lookup's timeout if that is shorter.
   Nanos master_turn = 50 * kMillisecond;
   // If clearing a namespace fails on one master, the client waits this long before it tries the
   // next, because a leader election may be in progress.
@@ -79,11 +79,11 @@ struct ClusterTiming {
   // A node caches the keys of a long prompt prefix for this long, so that the client need not send
   // them with every put.
   Nanos chain_ttl = 30'000 * kMillisecond;
-  // A long prompt is saved in many puts, and its first blocks could be evicted meanwhile. With
-  // adaptive eviction, the node marks those blocks as used at least this often.
+  // While a long prompt is being saved, adaptive eviction could evict its first blocks. To prevent
+  // that, the node marks them as used at least this often.
   Nanos chain_stamp = 2'000 * kMillisecond;
-  // A client's lookups also ask the master how full the nodes are. The client reuses the answer for
-  // at least this long, and longer in a large cluster.
+  // The master tells clients how full the nodes are. A client caches these figures for at least
+  // this long, and longer in a large cluster.
   Nanos load_ttl_min = 50 * kMillisecond;
   // To place a put, a client needs to know how full the nodes are. If its figures are older than
   // this, it asks the master first.
@@ -124,7 +124,7 @@ struct NetworkTiming {
   Nanos rdma_try_min = 50 * kMillisecond;
   // An RDMA transfer fails over after at most this long, even if the deadline is far away.
   Nanos rdma_try_max = 5'000 * kMillisecond;
-  // A client's test of whether RDMA works may take this long, including endpoint setup.
+  // A client spends up to this long on setting up and testing an RDMA connection.
   Nanos rdma_probe = 10'000 * kMillisecond;
   // A node spends up to this long on a client's RDMA connection test. The value must exceed the
   // client's timeout, rdma_probe.
@@ -158,9 +158,8 @@ struct ServerTiming {
   // A put waits up to this long for the master to index the new blocks. After that it returns with
   // visible=False, so that a dead master cannot stall puts.
   Nanos put_report = 50 * kMillisecond;
-  // A put waits for the master to index the new blocks. A distant master gets two round trips of
-  // extra time, up to this limit. The total wait must stay below late_commit, or the client would
-  // time out first.
+  // If the master is far away, a put waits two extra round trips for its reply. The extra wait is
+  // capped at this value, so that the client does not time out first.
   Nanos put_report_far = 145 * kMillisecond;
   // Before pinning blocks, a node asks the master how much of its quota the tenant has used. If
   // there is no answer within this time, the node uses the last known value.
@@ -181,23 +180,23 @@ struct MemberTiming {
   // A node that has lost its master tries to reconnect this often. The value must be below
   // MasterTiming::settling, the time that a new master gives the nodes to join.
   Nanos join_again = 1'000 * kMillisecond;
-  // A node batches block changes for this long before it reports them to the master. It reports at
-  // once if a put is waiting for the master's acknowledgement.
+  // A node collects index updates for this long, and sends them to the master in one batch. If a
+  // put is waiting for them, the node sends them at once.
   Nanos report_pause = 10 * kMillisecond;
   // An idle node still reports to the master this often, because the master can send commands only
   // in its replies.
   Nanos orders_poll = 100 * kMillisecond;
-  // A node recomputes the usage and hit statistics in its reports this often. If the master speaks
-  // wire protocol version 1, an idle node also sends its heartbeat this often.
+  // A node recomputes its statistics this often. In wire protocol version 1, this is also the
+  // heartbeat interval.
   Nanos heartbeat = 500 * kMillisecond;
   // A node reconnects if a master does not answer within this time, because the master may have
   // moved to another address.
   Nanos report = 3'000 * kMillisecond;
   // A stopping node waits only this long for the reply to its final report.
   Nanos leave = 200 * kMillisecond;
-  // While a node is cut off from the masters, clients may overwrite objects without telling it. So
-  // after this long, the node stops serving namespaces that allow overwrites (upsert). The value
-  // must be below MasterTiming::settling and --suspect-s.
+  // After this long without a master, a node may hold outdated objects, so it stops serving the
+  // namespaces that allow overwrites. The value must be below MasterTiming::settling and
+  // --suspect-s.
   Nanos listed_for = 2'900 * kMillisecond;
   // During a warm restart, a helper process keeps the DRAM pool alive. It must answer the node
   // within this time.
@@ -205,8 +204,8 @@ struct MemberTiming {
   // Masters do not connect to each other, so nodes forward hit statistics between them. A node
   // drops statistics that it could not forward within this time.
   Nanos relay_ttl = 1'000 * kMillisecond;
-  // The leading master learns from lookups which blocks to keep. News of a lookup at a standby
-  // master can take this long to reach the leader. Nodes protect blocks longer to cover that delay.
+  // A standby master's lookup statistics can take this long to reach the leader. Adaptive eviction
+  // keeps blocks longer to allow for the delay.
   Nanos relay_delay = 2'000 * kMillisecond;
   // With adaptive eviction, the master keeps telling each node which blocks to evict. A node falls
   // back to LRU if it gets no update for this long.
@@ -229,20 +228,20 @@ struct CopyTiming {
   // In a copy between nodes, the source waits up to this long to read the blocks from its SSD. The
   // value must be below the destination's timeout, `pull`.
   Nanos pull_ssd = 1'000 * kMillisecond;
-  // To limit its bandwidth, a node that sends replicas may ask the receiver to pause for up to this
-  // long.
+  // To throttle a copy between nodes, the source can ask the destination to pause. A pause lasts at
+  // most this long.
   Nanos pull_pause_max = 10'000 * kMillisecond;
   // A node connects to other nodes to copy blocks from them. It closes those connections after this
   // much idle time.
   Nanos pull_idle = 2'000 * kMillisecond;
-  // A replica in transit could bring back a deleted block, so nodes remember deleted keys for a
-  // while. To bound that time, a node rejects any replica that takes longer than this to arrive.
+  // A node rejects a replica that takes longer than this to arrive. The block may have been deleted
+  // meanwhile, and nodes remember deletions only for a limited time.
   Nanos copy_ttl = 30'000 * kMillisecond;
   // Right after a put, the client may still be writing the block's other replicas. The node waits
   // this long before it asks the master to check for missing replicas.
   Nanos replica_wait = 1'000 * kMillisecond;
-  // When a block is read, its node tells the master, which marks the other replicas as used too. To
-  // limit traffic, the node reports each block once per period. The period is at most this long.
+  // A node tells the master which blocks were read, so that their other replicas stay cached too.
+  // To limit traffic, it waits up to this long before it reports the same block again.
   Nanos use_period_max = 60'000 * kMillisecond;
   // A node detects hot blocks by counting reads over a window of this length.
   Nanos hot_window = 2'000 * kMillisecond;
@@ -260,9 +259,8 @@ struct MasterTiming {
   // Deleting a block normally waits for every node. Once a node has been unresponsive for this
   // long, deletions go ahead without it. They therefore finish within 30 s.
   Nanos absence = 29'000 * kMillisecond;
-  // When a node stays unresponsive, deletions go ahead without it, so it may keep deleted blocks.
-  // Clients must stop reading from the node first. The master gives them this much advance notice.
-  // The value must exceed location_ttl + master_tick.
+  // The master gives clients this long to stop reading from an unresponsive node. Only then may
+  // deletions skip that node. The value must exceed location_ttl + master_tick.
   Nanos fence = 2'000 * kMillisecond;
   // A namespace is dropped after this long without blocks or clients. The value must exceed the
   // time that a client needs to reconnect.
@@ -306,8 +304,8 @@ struct MasterTiming {
   // An admin command that clears a namespace waits up to this long for the nodes, unless the caller
   // sets a deadline.
   Nanos admin_clear = 10'000 * kMillisecond;
-  // A node's last heartbeat may reach the master up to this long after the node has stopped. A
-  // check of whether the node still runs must therefore wait for a later heartbeat.
+  // A heartbeat can be in transit for this long, so it may arrive after its node has stopped.
+  // Liveness checks must allow for this delay.
   Nanos last_report = 500 * kMillisecond;
 };
 
@@ -326,8 +324,8 @@ struct EtcdTiming {
   // A master trusts its last read from etcd for this long. After that, it assumes that it may have
   // missed a change, such as a cleared namespace.
   Nanos holds = 2'000 * kMillisecond;
-  // A master may briefly know fewer nodes than another master, for example while nodes join. If
-  // that lasts this long, the master counts as out of date and may not lead.
+  // A master's node list may lag behind another master's, for example while nodes join. If the lag
+  // lasts this long, the master is not allowed to lead.
   Nanos behind = 2'500 * kMillisecond;
 };
 
@@ -354,8 +352,8 @@ static_assert(kDefaultTiming.server.put_report + kDefaultTiming.server.put_repor
 // Every running node must have time to join a new master before that master treats its index as
 // complete.
 static_assert(kDefaultTiming.member.join_again < kDefaultTiming.master.settling);
-// A new master soon lets clients overwrite objects. By then, a node that is cut off from the
-// cluster must have stopped serving its old copies.
+// A disconnected node must stop serving its objects before a new master lets clients overwrite
+// them.
 static_assert(kDefaultTiming.member.listed_for < kDefaultTiming.master.settling);
 // When a node stays unresponsive, deletions go ahead without it. Clients must stop reading from the
 // node before then, or they could read deleted blocks.
@@ -366,8 +364,8 @@ static_assert(kDefaultTiming.cluster.location_ttl + kDefaultTiming.master.master
 static_assert(kDefaultTiming.copies.pull_ssd < kDefaultTiming.copies.pull);
 // A node that is being drained must wait long enough for the masters to elect a new leader.
 static_assert(kDefaultTiming.etcd.lease < kDefaultTiming.copies.drain_election);
-// A client that loses a connection needs time to reconnect. Meanwhile, the master must not drop the
-// client's namespace as unused, or declare a node unreachable.
+// A client must have time to reconnect before the master drops its namespace or marks a node as
+// unreachable.
 static_assert(kDefaultTiming.session.reconnect < kDefaultTiming.master.idle_namespace &&
               kDefaultTiming.session.reconnect < kDefaultTiming.master.unreachable_after);
 // A client must be able to report an unreachable node again before its previous report expires.
