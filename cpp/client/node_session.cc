@@ -55,9 +55,8 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
 }
 
 void NodeSession::leave(bool views_open) {
-  // If the Leave request below times out, its connection is closed. The client may still need that
-  // connection to release leases, for example those of open zero-copy views. In that case, give the
-  // request the full timeout.
+  // If leases remain, we need the control connection to release them. Wait longer in that case,
+  // because a timeout would close the connection.
   const Nanos deadline =
       (views_open || !pending_releases_.fit_into_socket() ? default_wait() : cleanup_wait())
           .deadline;
@@ -81,8 +80,6 @@ void NodeSession::end() {
     ending_.store(true);
     changed_.notify_all();
     maintenance_->remove(this);
-    // A slow node may handle a timed-out put after this client has left. It would then reserve
-    // memory for a put that never finishes. To prevent that, send the queued aborts before closing.
     std::unique_lock lock(mutex_);
     // Reset the circuit breaker, so that the final messages are attempted even if the node was
     // unresponsive.
@@ -90,6 +87,8 @@ void NodeSession::end() {
     if (control_ != nullptr) {
       lock.unlock();
       const Deadline wait{monotonic_now() + std::min(options_.timeout, timing.session.goodbye)};
+      // Abort the puts that timed out. Otherwise a slow node could still reserve memory for them
+      // after this client has left.
       if (send_pending_releases(wait)) send_counters(wait);
       lock.lock();
     }
@@ -146,8 +145,7 @@ std::shared_ptr<Mapping> NodeSession::map_pool(Link& control, Failure* failure) 
   if (passed.size() != 2) return nullptr;
   const auto wake = [maintenance = std::weak_ptr(maintenance_),
                      session = static_cast<const void*>(this)] {
-    // A lease can keep the mapped pool and this callback alive after the maintenance thread is
-    // gone. That is why the pointer is weak.
+    // The maintenance thread may already be gone, because a lease can keep this callback alive.
     if (const auto alive = maintenance.lock()) alive->wake(session);
   };
   return Mapping::map(passed[0], passed[1], welcome.pool_bytes, welcome.header_bytes, wake,
@@ -235,8 +233,7 @@ bool NodeSession::ensure_session(const Deadline& wait, Io* failed) {
   connecting_ = false;
   if (!connected) health_.on_failed_handshake(failure, true, monotonic_now());
   if (failure.io == Io::kTimedOut) note_timeout(began);
-  // Unmap a dead node's pool: it stays allocated while any process maps it, and a restarted node
-  // needs the memory.
+  // The node may have died. Unmap its pool, so that the memory is free when the node restarts.
   if (failure.io == Io::kLost || failure.io == Io::kRefused) retire_mapping();
   changed_.notify_all();
   return connected;
@@ -317,8 +314,7 @@ void NodeSession::saw_version(uint32_t version, uint64_t incarnation) {
 
 // ---- health ------------------------------------------------------------------------------------
 
-// Records that a call timed out. The call's deadline may simply have been too short, so the
-// maintenance thread checks at once whether the server is alive.
+// A timeout does not prove that the server is down. Ask the maintenance thread to check.
 void NodeSession::note_timeout(Nanos since) {
   if (health_.on_timeout(since, monotonic_now())) wake_maintenance();
 }
@@ -329,9 +325,8 @@ bool NodeSession::probe() {
   {
     const std::lock_guard lock(mutex_);
     if (!health_.is_silent()) return true;
-    // Give the first probe a short timeout, or a few hung nodes could block all the maintenance
-    // threads. Later probes can safely wait longer, because one thread is kept free of nodes that
-    // are known to hang.
+    // Keep the first probe short, so that a few hung nodes cannot block all maintenance threads.
+    // Later probes may take longer, because one thread is reserved for the healthy nodes.
     if (health_.on_probe())
       wait.deadline = std::min(wait.deadline, default_wait(options_.locate).deadline);
     pool_.begin_use();
@@ -446,8 +441,8 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
       return watched({std::move(link), incarnation_.load(), current_.paths});
     }
     if (over(wait, lock, failed)) return {};
-    // Other callers wait until the maintenance thread has probed an unresponsive node. That thread
-    // would wait for itself, so it probes the node here.
+    // If the node is unresponsive, callers wait for the maintenance thread to probe it. The
+    // maintenance thread cannot wait for itself, so it runs the probe here.
     if (health_.is_silent() && maintenance_thread_.load() == std::this_thread::get_id()) {
       lock.unlock();
       if (!probe()) {
@@ -542,8 +537,7 @@ void NodeSession::send_counters(const Deadline& wait) {
   pending_counters_.flush([&](wire::ClientCounters& client_counters) {
     client_counters.block_tokens = block_tokens.load();
     Exchange exchange(*this, wait);
-    // The session may have reconnected to an older server, which does not accept hit statistics.
-    // Drop the statistics in that case.
+    // Drop the counters if we have reconnected to a server that is too old to accept them.
     if (wire_version() < 4) return true;
     wire::CountersAdded added;
     if (exchange.ok()) exchange.call(client_counters, &added, false);
@@ -575,8 +569,7 @@ MaintenanceThread::State NodeSession::upkeep() {
     path_upkeep_.leave_failed();
     path_upkeep_.probe_rdma();
     const bool released = send_pending_releases(default_wait());
-    // Send the hit statistics with a short timeout. If the master hangs, this thread must soon be
-    // free to switch to another master.
+    // Use a short timeout, so that a hung master does not delay the failover to another master.
     if (released)
       send_counters(default_wait(std::min(options_.timeout, timing.session.maintenance_idle)));
     if (released && populate() && !silent()) return MaintenanceThread::State::kIdle;
@@ -584,8 +577,8 @@ MaintenanceThread::State NodeSession::upkeep() {
   return silent() ? MaintenanceThread::State::kSilent : MaintenanceThread::State::kPending;
 }
 
-// Unmaps the pools of dead nodes in the background, since unmapping gigabytes takes a second. The
-// work is urgent: an OOM-killed node's memory is not reclaimed until every client has unmapped it.
+// A dead node's memory is not freed until every client has unmapped it. Unmapping can take a
+// second, so it runs in the background.
 void NodeSession::unmap_retired() {
   std::vector<std::shared_ptr<Mapping>> unused;
   std::unique_lock lock(mutex_);
@@ -611,8 +604,8 @@ bool NodeSession::populate() {
   for (const wire::Count& count : usage.counts) {
     if (count.name == "capacity_bytes") backed = std::min(count.value, mapped->bytes());
   }
-  // Filling the page tables for a large pool takes a minute. This thread also probes unresponsive
-  // nodes, so it stops early if the node needs a probe.
+  // Filling the page tables can take a minute. Stop early if the node becomes unresponsive, because
+  // this thread must then probe it.
   const auto interrupted = [this] { return ending_.load() || !answers(); };
   return incarnation == incarnation_.load() && mapped->populate(backed, interrupted);
 }

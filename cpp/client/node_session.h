@@ -42,8 +42,8 @@ class NodeSession {
   // If set, this client is a prefill engine. Its requests tell the node that a decode engine will
   // soon read the blocks.
   std::atomic<bool> hands_over{false};
-  // Asks servers to evict this client's blocks by LRU instead of the adaptive policy. The request
-  // applies only to servers whose wire version is below `before_wire`.
+  // Asks old servers to evict this client's blocks by LRU. A server is old if its wire version is
+  // below `before_wire`.
   void evict_by_lru(uint16_t before_wire) {
     if (lru_before_wire.load() < before_wire) lru_before_wire.store(before_wire);
   }
@@ -65,11 +65,11 @@ class NodeSession {
   std::string reason() const;
   uint64_t pool_bytes() const { return pool_bytes_.load(); }
   uint64_t view_bytes_max() const { return view_bytes_max_.load(); }
-  // Returns the node's pool as mapped into this process, or null without shared memory. Also
-  // returns null if `incarnation` is the number of an earlier session.
+  // Returns the shared memory of session number `incarnation`. Returns null if that session has
+  // ended or has no shared memory.
   std::shared_ptr<Mapping> mapping(uint64_t incarnation) const;
-  // Returns the object that reads the node's pool over UCX, or null without UCX. Also returns null
-  // if `incarnation` is the number of an earlier session.
+  // Returns the UCX reader for the node's pool. Returns null if UCX is not in use or the given
+  // session has ended.
   std::shared_ptr<RemoteMemory> remote_memory(uint64_t incarnation) const;
   // Returns the object that chooses a network path for each TCP connection to the node. Returns
   // null if there is nothing to choose.
@@ -112,8 +112,8 @@ class NodeSession {
     pending_releases_.add({{}, lease, incarnation});
   }
   void queue_abort(const Id& attempt, uint64_t incarnation);
-  // Queues this client's hit statistics for sending to the server. Set `cut_off` if a node was
-  // recently unreachable, so that the misses are attributed to the outage.
+  // Adds cache statistics to the send queue. Set `cut_off` to blame the misses on a recent node
+  // outage.
   void queue_counters(wire::ClientCounters client_counters, bool cut_off);
   void send_counters(const Deadline& wait);
 
@@ -175,7 +175,7 @@ class NodeSession {
   std::atomic<bool> ending_{false}, shares_memory_{false}, master_{false};
   std::atomic<uint16_t> wire_version_{0};
   std::atomic<uint64_t> incarnation_{0};
-  // The pool counts as unlimited until the first handshake reports its size.
+  // Until the first handshake, we assume that the node's pool is unlimited.
   std::atomic<uint64_t> pool_bytes_{UINT64_MAX};
   std::atomic<uint64_t> view_bytes_max_{0};
   std::atomic<uint32_t> version_{0};

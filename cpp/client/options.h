@@ -46,8 +46,8 @@ struct ClientOptions {
   // `reader` is an id of the client's host. Cluster nodes use it to detect hot blocks.
   uint64_t reader = 0;
   bool member = false;  // If set, the node belongs to a cluster.
-  // on_this_host is true for a cluster node on the client's host. Shared memory is expected then,
-  // so using TCP logs a warning.
+  // If set, this cluster node runs on the client's host. The client then warns if it has to use TCP
+  // instead of shared memory.
   bool on_this_host = false;
   std::vector<Address> paths{};     // `paths` lists the node's addresses if it has several.
   std::vector<std::string> nics{};  // The client prefers these local NICs.

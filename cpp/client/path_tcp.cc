@@ -32,8 +32,8 @@ constexpr uint64_t kPutChunkBytesMax = uint64_t{64} << 20;
 // The client asks the node for a zero-copy send only if the reply has at least this many bytes.
 // Such a send costs an extra message, because the client must acknowledge the data.
 constexpr uint64_t kConfirmedBytesMin = uint64_t{2} << 20;
-// A put of up to this many blocks may send its data before reading the reply to its Reserve
-// request. The limit ensures that the unread reply fits into the socket's buffer.
+// A small put may send its blocks before it reads the node's first reply. This limit keeps that
+// reply small enough for the socket's buffer.
 constexpr size_t kUnaskedBlocksMax = 512;
 // Pipelined requests must fit into the socket's buffer, or both sides would block while sending.
 constexpr uint64_t kPipelineBytes = 4096;
@@ -79,8 +79,8 @@ class Payload {
     given_ = pieces_;
     return given_;
   }
-  // Checksums the bytes that next() last returned. A block is divided into fixed-size parts, each
-  // with its own checksum. The `use` callback is called for every part that is now complete.
+  // Each fixed-size part of a block has its own checksum. This function adds the bytes from next()
+  // to the checksum, and calls `use` at the end of each part.
   template <class Use>
   void check(Use&& use) {
     for (size_t i = 0; i < slice_.size(); ++i) {
@@ -118,8 +118,8 @@ class Payload {
     position_ += piece.size();
     return piece.size();
   }
-  // A system call with thousands of tiny iovecs is slow. A block that is so fragmented therefore
-  // goes through a contiguous bounce buffer.
+  // Passes a fragmented block through a contiguous bounce buffer, because a system call with
+  // thousands of tiny iovecs is slow.
   uint64_t add_gathered(const Block& block, uint64_t used) {
     if (!bounce_) bounce_ = std::make_unique_for_overwrite<Bounce>();
     const uint64_t bytes = std::min(block.end - position_, kSliceBytes - used);
@@ -147,14 +147,13 @@ class Payload {
   uint32_t crc_ = 0;
 };
 
-// Returns whether to ask the node for a zero-copy send. The reply must be large, and most of the
-// destination buffers must be well aligned. Within one host, a zero-copy send into a misaligned
-// buffer is slow on some AMD CPUs.
+// Returns whether to ask the node for a zero-copy send.
 bool gains_from_zero_copy(std::span<const BlockMemory> targets) {
   uint64_t bytes = 0, slow_bytes = 0;
   for (const BlockMemory& target : targets) {
     bytes += target.bytes();
     const auto first = reinterpret_cast<uintptr_t>(MemoryCursor(target, 0).next(1).data());
+    // On some AMD CPUs, a local zero-copy send is slow if the target buffer is misaligned.
     if (!target.in_small_pieces() && kernel_copies_slowly_to(first)) slow_bytes += target.bytes();
   }
   return bytes >= kConfirmedBytesMin && slow_bytes <= bytes / 8;
@@ -280,8 +279,8 @@ class TcpPath final : public DataPath {
                          });
   }
 
-  // Saves a round trip by sending the blocks before the node has confirmed that it wants them. The
-  // data is rarely wasted, because a cluster client has already skipped the blocks that are stored.
+  // Sends the blocks without waiting to hear whether the node needs them, which saves a round trip.
+  // Little is wasted, because a cluster client has already checked which blocks are missing.
   std::optional<PutOutcome> put_unasked(const PutRequest& request, const Memories& blocks,
                                         const CallLimits& limits) override {
     const uint64_t bytes = total_bytes(blocks);
@@ -305,8 +304,8 @@ class TcpPath final : public DataPath {
       return client_.finish_put(*grants, 0, Io::kDone, {});
     }
     if (limits.waits && grants->lacks_room()) {
-      // The node had room for only some of the blocks. If those were committed now, the node could
-      // evict them to make room for the rest. So wait for more room before committing any.
+      // Only some of the blocks fit. Do not commit them yet, because the node could then evict them
+      // to make room for the rest.
       wire::Written written;
       exchange.receive(&written);
       exchange.finish();
@@ -348,10 +347,9 @@ class TcpPath final : public DataPath {
     std::atomic<Io> failed{Io::kDone};
     const uint64_t bytes = bytes_of(grants, items, range);
     limits.yield_to_loads();
-    // Saves normally pause to let loads go first. A multi-threaded save must not, because it would
-    // block the copy threads that the loads need.
     CallLimits own = limits;
     const Spread spread = spread_of(Flow::kOut, bytes, items.size());
+    // A multi-threaded save must not pause for loads, because the loads need the same threads.
     if (spread.workers > 1) own.yield_until = 0;
     run(spread, [&](size_t first, size_t count, std::optional<size_t> path) {
       const auto some = std::span(items).subspan(first, count);
@@ -388,8 +386,7 @@ class TcpPath final : public DataPath {
     });
     for (size_t i = 0; i < keys.size(); ++i) {
       if (outcome.statuses[i] != Status::kCorrupt) continue;
-      // Tell the node that this block failed its checksum. That message needs a lease id, so lease
-      // the block first.
+      // Lease the corrupt block, because we need a lease id to report it to the node.
       Io io = Io::kDone;
       const auto leases = client_.lease(keys.subspan(i, 1), 0, false, session_.default_wait(), &io);
       if (leases->id == 0) continue;
@@ -417,8 +414,8 @@ class TcpPath final : public DataPath {
     return outcome;
   }
 
-  // A strided read fetches evenly spaced byte ranges, such as one TP rank's attention heads. Each
-  // request asks for the same range of every block, so the blocks must have equal lengths.
+  // A strided read fetches evenly spaced byte ranges, such as one TP rank's attention heads. All
+  // blocks must have the same length, because they share one set of ranges.
   bool reads_strides(const RemoteLeases& leases, ByteRange range) const override {
     return common_length(leases) >= range.stride;
   }
@@ -461,16 +458,16 @@ class TcpPath final : public DataPath {
     return length;
   }
 
-  // A large put is committed in chunks, so that a timeout does not lose all of it. Returns a chunk
-  // size that takes about an eighth of the remaining time at the last measured speed.
+  // A large put is committed in chunks, so that a timeout does not lose all of it. Each chunk
+  // should take about an eighth of the remaining time.
   uint64_t chunk_bytes(const CallLimits& limits) const {
     const double bytes =
         static_cast<double>(limits.deadline - monotonic_now()) / 8 * put_rate_.load();
     return static_cast<uint64_t>(std::clamp<double>(bytes, kPutChunkBytesMin, kPutChunkBytesMax));
   }
 
-  // Sets to_send[i] to zero if the node already holds block i. Such a block then does not count
-  // towards a chunk's size. Errors are ignored, because the put that follows reports them.
+  // Sets to_send[i] to zero if the node already holds block i. Errors are ignored, because the put
+  // itself will report them.
   void zero_held(std::span<const BlockKey> keys, std::span<uint64_t> to_send,
                  const CallLimits& limits) {
     wire::Held answer;
@@ -546,8 +543,8 @@ class TcpPath final : public DataPath {
       const bool confirms = ranges == 1 && gains_from_zero_copy(own);
       const uint64_t ahead = 1 + kPipelineBytes / (64 + count * sizeof(uint64_t));
       do {
-        // On a retry, first zero what the failed attempt wrote. The block may be gone by now, and
-        // the caller must not be left with half of it.
+        // A failed attempt may have left half a block in the caller's buffer. Clear the buffer, in
+        // case the retry no longer finds the block.
         for (size_t i = 0; i < part.bytes.size(); ++i) {
           if (part.bytes[i] > 0) zero(own[i]);
         }

@@ -10,13 +10,13 @@
 //   2. It copies and verifies the bytes. The checksums reveal a slot that was reused meanwhile.
 //   3. It releases the lease.
 //
-// A transfer is split into chunks, called rounds, that each fit into one staging buffer. Several
-// chunks move at once over the available NICs, so that RDMA overlaps with memory copies. If a NIC
-// fails, its chunk is retried on another NIC, and finally over TCP.
+// A transfer is split into chunks, called rounds. Several chunks move at once, so that RDMA
+// overlaps with memory copies. A failed chunk is retried on another NIC, and finally over TCP.
 //
-// Blocks on a GPU normally pass through a staging buffer in page-locked host memory. With
-// GPUDirect, the buffer is on the GPU, where the client cannot checksum it. Only the node computes
-// checksums then, so the client relies on the NICs to detect corruption in transit.
+// GPU blocks normally pass through a staging buffer in page-locked host memory.
+//
+// With GPUDirect, the data bypasses the client's CPU, so only the node computes checksums. We rely
+// on the NICs to detect corruption in transit.
 #include <algorithm>
 #include <atomic>
 #include <numeric>
@@ -33,9 +33,8 @@ namespace {
 // kRoundBytesMin is the minimum chunk size when a transfer is split over several RDMA paths.
 constexpr uint64_t kRoundBytesMin = uint64_t{512} << 10;
 
-// A Round is one chunk of a transfer, small enough for a staging buffer. It usually holds several
-// blocks, with the indices [first, end). A block that is larger than the buffer is split into
-// several rounds, at checksum boundaries.
+// A Round is one chunk of a transfer. It covers the blocks [first, end), and fits into one staging
+// buffer.
 struct Round {
   size_t first, end;
   ByteRange range;
@@ -44,8 +43,8 @@ struct Round {
   uint64_t bytes;
 };
 
-// Splits a transfer into rounds that each fit into a staging buffer. sizes[i] is the number of
-// bytes to transfer of block i, or zero to skip that block.
+// Splits a transfer into chunks that each fit into a staging buffer. Block i contributes sizes[i]
+// bytes, which may be zero.
 template <class PartBytes>
 std::vector<Round> split_into_rounds(const std::vector<uint64_t>& sizes, ByteRange range,
                                      size_t paths, PartBytes&& part_bytes_of) {
@@ -59,6 +58,7 @@ std::vector<Round> split_into_rounds(const std::vector<uint64_t>& sizes, ByteRan
     for (size_t i = first; i < end; ++i) bytes += sizes[i];
     if (bytes > 0 && bytes <= kStagingBufferBytes) rounds.push_back({first, end, range, 0, bytes});
     if (bytes <= kStagingBufferBytes) continue;
+    // This block is larger than the staging buffer, so split it at checksum boundaries.
     const uint64_t part = part_bytes_of(first);
     const uint64_t most = std::max<uint64_t>(1, kStagingBufferBytes / part) * part;
     for (uint64_t at = 0; at < bytes; at += most) {
@@ -69,11 +69,10 @@ std::vector<Round> split_into_rounds(const std::vector<uint64_t>& sizes, ByteRan
   return rounds;
 }
 
-// Tells the copy routines where a block's bytes are in the staging buffer. The routines expect a
-// list of memory ranges that begins with byte 0 of the block. If the transfer starts later in the
-// block, a dummy first entry stands for the skipped bytes.
+// Returns where a block's bytes are in the staging buffer.
 Extents staged_extents(uint64_t offset, ByteRange range, uint64_t bytes) {
   if (range.first == 0) return {{offset, bytes}};
+  // The list must describe the block from byte 0, so add a dummy entry for the bytes that we skip.
   return {{0, range.first}, {offset, bytes}};
 }
 
@@ -163,9 +162,9 @@ class UcxPath final : public DataPath {
                          : lanes + remote_memory->gpus();
   }
 
-  // Returns whether the caller may pass blocks in GPU memory. A read of only some attention heads
-  // needs host memory instead, because UCX fetches whole blocks and the CPU extracts the heads.
+  // Returns whether the caller may pass blocks in GPU memory.
   bool takes_gpu(const Device& device, ByteRange range) override {
+    // A strided read needs host memory, because UCX fetches whole blocks and the CPU slices them.
     if (device.paths().direct()) return range.stride == 0;
     const auto remote_memory = session_.remote_memory(session_.incarnation());
     if (remote_memory != nullptr && remote_memory->reaches_gpus())
@@ -191,8 +190,7 @@ class UcxPath final : public DataPath {
     std::vector<uint64_t> sizes(blocks.size());
     for (size_t i = 0; i < sizes.size(); ++i)
       sizes[i] = grants.statuses[i] == Status::kOk ? range.size(grants.items[i].length) : 0;
-    // A save normally pauses to let loads go first. A save that paused in the middle of a chunk
-    // would occupy a copy thread that the loads need. So turn pausing off within chunks.
+    // Do not pause for loads in the middle of a chunk, because the loads need this copy thread.
     CallLimits own = limits;
     own.yield_until = 0;
     std::atomic<Status> failed{Status::kOk};
@@ -295,8 +293,7 @@ class UcxPath final : public DataPath {
     message.source = reinterpret_cast<uintptr_t>(buffer.slots.memory);
     message.key = buffer.key;
     uint64_t at = 0;
-    // The copy routines normally write to the node's slots. `staged` describes the same blocks, but
-    // redirects the writes to the staging buffer.
+    // `staged` describes the same blocks as `grants`, but points into the staging buffer.
     GrantBatch staged;
     staged.items = slice(grants.items, round.first, round.end);
     staged.statuses = slice(grants.statuses, round.first, round.end);
@@ -321,22 +318,19 @@ class UcxPath final : public DataPath {
     if (path) {
       remote_memory.address(*path, &message);
       message.wait_ns = RemoteMemory::one_try(wait).deadline - monotonic_now();
-      // If this request times out, another put may reuse the buffer while the node is still reading
-      // it. The node then gets wrong data. That is harmless, because timed-out blocks are never
-      // committed.
+      // After a timeout, we may reuse the buffer while the node is still reading it. That is
+      // harmless, because the timed-out blocks are never committed.
       Exchange exchange(session_, wait);
       exchange.send(message);
       exchange.receive(&fetched);
-      // If the TCP connection broke and was replaced, the node has abandoned this request. Treat
-      // the RDMA read as failed.
+      // A TCP failover makes the node abandon the request, so treat the RDMA read as failed.
       if (exchange.fail_over()) fetched.status = Status::kUnavailable;
       io = exchange.finish();
     } else {
       io = send_round(message, {buffer.slots.memory, round.bytes}, wait);
     }
     if (io != Io::kDone) return status_of(io);
-    // The caller can safely retry a failed RDMA read, because the node stops reading before it
-    // replies.
+    // The node has replied, so it is no longer reading our buffer. A retry is therefore safe.
     *moved = fetched.status == Status::kOk ? Io::kDone : Io::kLost;
     if (*moved != Io::kDone) return Status::kOk;
     if (buffer.slots.on_gpu)
@@ -355,14 +349,14 @@ class UcxPath final : public DataPath {
     return exchange.finish();
   }
 
-  // Receives one chunk over TCP instead of RDMA. A payload of the wrong size means that the lease
-  // has ended.
+  // Receives one chunk over TCP instead of RDMA.
   Io receive_round(const wire::Read& message, std::span<uint8_t> bytes, const Deadline& wait) {
     wire::Blocks answer;
     Exchange exchange(session_, wait);
     do {
       iovec piece{bytes.data(), bytes.size()};
       exchange.send(message);
+      // If the lease has ended, the reply does not have the expected size.
       if (exchange.receive(&answer) && exchange.payload_bytes() != bytes.size()) exchange.fail();
       exchange.receive_payload({&piece, 1});
     } while (exchange.fail_over());
@@ -370,15 +364,14 @@ class UcxPath final : public DataPath {
     return exchange.finish();
   }
 
-  // Reads one chunk through a staging buffer, and returns whether GPUDirect was used. The client
-  // cannot verify checksums with GPUDirect, so the caller must then ask the node to do that.
+  // Reads one chunk, and returns whether it used GPUDirect. If it did, the caller must ask the node
+  // to verify the checksums.
   bool read_round(Routing& routing, const RemoteLeases& leases, size_t first, const Round& round,
                   const Memories& blocks, const CallLimits& limits, std::atomic<Io>* failed,
                   GetOutcome* outcome) {
     GpuCall* const gpu = gpu_of(blocks);
     UcxBuffers::Buffer buffer;
-    // The copy routines normally read from the node's slots. `staged` describes the same blocks,
-    // but redirects the reads to the staging buffer.
+    // `staged` describes the same blocks as `leases`, but points into the staging buffer.
     LeaseBatch staged;
     const auto move = [&](std::optional<size_t> path, const Deadline& wait, bool* on_gpu) {
       buffer = {};
@@ -416,18 +409,18 @@ class UcxPath final : public DataPath {
     for (size_t i = round.first; i < round.end; ++i) {
       if (!leases.items[first + i] || some.statuses[i - round.first] == Status::kOk) continue;
       outcome->fail(i, some.statuses[i - round.first]);
-      // Erase the part of the failed block that earlier chunks have already filled.
+      // Earlier chunks have already delivered part of this block. Erase that data too.
       if (round.offset > 0) wipe(blocks[i]);
     }
     return buffer.slots.on_gpu;
   }
 
-  // Asks the node to check its own copy of the blocks that the client could not verify. Returns
-  // false if the lease turns out to be revoked.
+  // Asks the node to verify the checksums of the leased blocks. Returns false if the node has
+  // revoked the lease.
   bool verify_at_node(const RemoteLeases& leases, size_t first, const Round& round, bool unseen,
                       const Memories& blocks, const CallLimits& limits, GetOutcome* outcome) {
-    // Normally the node checks only blocks with a checksum mismatch. After a GPUDirect read
-    // (`unseen`), the client has verified nothing, so the node checks every block.
+    // `unseen` is true after a GPUDirect read. Such a read skips the checksums, so even a kOk block
+    // may be corrupt.
     const auto unsure = [&](Status status) {
       return status == Status::kCorrupt || (unseen && status == Status::kOk);
     };

@@ -70,8 +70,8 @@ void PathUpkeep::probe() {
     const Deadline wait = session_.default_wait(8 * timing.network.stall_max);
     auto link = open_on_path(*paths, path, wanted, wait, &failure, true);
     if (failure.io == Io::kCancelled) return;
-    // The node has ended this session. The control connection can still look open here, because its
-    // network path may be dead. Close it, so that the client reconnects.
+    // The node has ended this session, but a dead network path can make the control connection look
+    // open. Close the connection to force a reconnect.
     if (failure.is_refusal(wire::Why::kSession) && paths->has_worked(path)) {
       lock.lock();
       if (incarnation == session_.incarnation()) control.reset();
@@ -97,8 +97,8 @@ void PathUpkeep::leave_failed() {
   lock.unlock();
   if (moves) move_control();
   wire::Severed severed;
-  // The node would not notice if the client closed a connection on a dead network path. So ask the
-  // node, over a working path, to close its end. If this request fails, TCP keepalive cleans up.
+  // These connections are on dead network paths, so the node cannot see us close them. Tell it over
+  // a working path. If that fails, TCP keepalive cleans up.
   for (const auto& link : stranded) {
     if (session_.ask(link->severing(), &severed, session_.default_wait(), true) != Io::kDone)
       return;
@@ -107,9 +107,8 @@ void PathUpkeep::leave_failed() {
     Exchange(session_, session_.default_wait()).send(wire::Ping{paths->number(path), true});
 }
 
-// A session ends when its control connection is lost. This function keeps the session alive after
-// that connection's network path has failed. It takes a connection on a working path, and asks the
-// node to make that one the control connection.
+// Moves the control connection from a failed network path to a working one. This keeps the session
+// alive.
 void PathUpkeep::move_control() {
   Io failed = Io::kDone;
   NodeSession::Connection next = session_.take(session_.default_wait(), &failed, true, {});

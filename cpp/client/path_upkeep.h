@@ -1,7 +1,7 @@
-// PathUpkeep does the background work on a session's network paths (network_paths.h,
-// remote_memory.h). It probes paths that are down, and moves the session off failed ones.
-// Threads: it runs on the maintenance thread, never concurrently with itself, and locks the
-// session's mutex.
+// PathUpkeep moves a session off failed network paths, and checks whether they have recovered
+// (network_paths.h, remote_memory.h).
+//
+// Threads: the maintenance thread calls one method at a time. The methods lock the session's mutex.
 #pragma once
 
 #include "client/connection_pool.h"
@@ -31,9 +31,8 @@ class PathUpkeep {
   void move_control();
 
   NodeSession& session_;
-  // claimants_ holds connections that asked to become the control connection, but got no reply. The
-  // node may have accepted one of them, so they stay open until a later attempt succeeds. The
-  // session's mutex guards the list.
+  // If move_control() gets no reply, the node may still have switched to the new connection. This
+  // list keeps such connections open until a move succeeds. The session's mutex guards it.
   ConnectionPool::Links claimants_;
 };
 

@@ -13,8 +13,7 @@ namespace kvstore {
 class PendingReleases {
  public:
   struct PendingRelease {
-    // An entry either aborts a put or releases a lease. `attempt` is the id of the put to abort.
-    Id attempt;
+    Id attempt;          // `attempt` is the id of the put to abort, if any.
     uint64_t lease = 0;  // `lease` is the id of the lease to release, or zero to abort a put.
     uint64_t incarnation = 0;
   };
@@ -26,7 +25,7 @@ class PendingReleases {
   bool flush(const std::function<bool(const PendingRelease&)>& send) {
     std::unique_lock lock(mutex_);
     while (!pending_releases_.empty()) {
-      // `last` still refers to the same entry after unlocking, because other threads only append.
+      // This index stays valid while the lock is released, because other threads only append.
       const auto last = std::ssize(pending_releases_) - 1;
       const PendingRelease pending_release = pending_releases_.back();
       lock.unlock();
@@ -36,14 +35,14 @@ class PendingReleases {
     }
     return true;
   }
-  // Sends up to kUnreadMax queued lease releases when the client closes. Otherwise the node could
-  // keep blocks leased for zero-copy views until this process exits. The call does not wait for
-  // replies, so it also works if the node is hung and reads the messages later.
+  // Sends up to kUnreadMax queued releases when the client closes. Without them, the node could
+  // keep blocks leased until this process exits.
   void write_releases(Link& control, uint64_t incarnation) const {
     const std::lock_guard lock(mutex_);
     for (const PendingRelease& pending_release :
          std::span(pending_releases_).first(std::min(pending_releases_.size(), kUnreadMax))) {
       if (pending_release.lease == 0 || pending_release.incarnation != incarnation) continue;
+      // Do not wait for a reply. A hung node will read the message when it recovers.
       if (control.say(wire::Release{pending_release.lease, true}, {0, nullptr, nullptr}) !=
           Io::kDone)
         return;

@@ -1,5 +1,6 @@
-// PinLedger records on which nodes this client has pinned each key, so that an unpin can undo the
-// most recent pin. It does not track persistent pins. session_pins.h does the I/O.
+// PinLedger remembers where this client has pinned each key, so that an unpin goes to the right
+// nodes (session_pins.h). It does not track persistent pins.
+//
 // Threads: the class is not thread-safe. It reads no clock; callers pass `now`.
 #pragma once
 
@@ -19,10 +20,9 @@ class PinLedger {
     Place place;
     std::vector<bool> done;  // done[i] says whether the node has pinned key i.
   };
-  // Records one pin on each key. A key has at most one time-limited pin, so a new one replaces the
-  // old. Soft (best-effort) pins are not recorded, because nobody unpins them.
+  // Records one pin on each key.
   void add(KeySpan keys, std::span<const Pinned> at_nodes, PinLimit limit, Nanos now) {
-    if (limit.soft) return;
+    if (limit.soft) return;  // Nobody unpins a soft (best-effort) pin, so it needs no record.
     if (limit.ttl > 0 && pins_.size() >= sweep_at_) sweep(now);
     for (size_t i = 0; i < keys.size(); ++i) {
       Pin pin{{}, limit.ttl > 0 ? later(now, limit.ttl) : kNever};
@@ -31,10 +31,12 @@ class PinLedger {
       }
       if (pin.places.empty()) continue;
       std::vector<Pin>& pins = pins_[keys[i]];
+      // A key can have only one pin with a TTL, so the new pin replaces the old one.
       if (limit.ttl > 0 && !pins.empty() && pins.front().expires != kNever) {
         pin.places.merge(pins.front().places);
         pins.erase(pins.begin());
       }
+      // A pin with a TTL goes to the bottom of the stack, because nodes release it last.
       pins.insert(limit.ttl > 0 ? pins.begin() : pins.end(), std::move(pin));
     }
   }
@@ -68,9 +70,8 @@ class PinLedger {
     std::set<Place> places;  // `places` lists the nodes that hold this pin, one per replica.
     Nanos expires = kNever;
   };
-  // Expired pins are remembered until the ledger has at least this many keys. The application may
-  // still unpin a key after its pin has expired. If the ledger had forgotten that pin, the call
-  // would release the key's persistent pin instead.
+  // If the ledger forgets an expired pin, a late unpin could release a persistent pin by mistake.
+  // The ledger therefore keeps expired pins until it has at least this many keys.
   static constexpr size_t kSweepMin = 65536;
   void sweep(Nanos now) {
     std::erase_if(pins_, [&](const auto& row) { return row.second.back().expires < now; });
@@ -78,7 +79,6 @@ class PinLedger {
   }
 
   // A key can be pinned several times, so each key has a stack of pins. An unpin pops the top one.
-  // Nodes release a pin with a TTL last, so such a pin goes to the bottom of the stack.
   std::unordered_map<BlockKey, std::vector<Pin>, HashKey> pins_;
   size_t sweep_at_ = kSweepMin;
 };

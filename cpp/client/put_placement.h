@@ -5,8 +5,8 @@
 //   2. The caller sends the put, and passes the statuses to on_result().
 //   3. Failed blocks move on to the next node, until every block has one copy.
 //
-// Further replicas are placed in the same way as the first copy. A node that was full or took only
-// some of the blocks gets another chance with the next replica.
+// The placement loop runs once per replica. A node that was full can be tried again in the next
+// run.
 //
 // Threads: an object belongs to one thread. It does no I/O and reads no clock.
 #pragma once

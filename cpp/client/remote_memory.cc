@@ -22,8 +22,8 @@ std::vector<std::string> nics_in(const Fabrics& fabrics) {
   return nics;
 }
 
-// Replaces the per-NIC UCX contexts with a single one in which UCX chooses the transports. That is
-// needed if either side has no RDMA NIC, or the node is older than kvstore 0.3.
+// Switches to a single UCX context, and lets UCX choose the transports. This is needed if either
+// side has no RDMA NIC, or the node is older than kvstore 0.3.
 bool let_ucx_choose(Fabrics* fabrics, Deadline* wait, std::string* error) {
   const Nanos began = monotonic_now();
   *fabrics = {Fabric::open(error)};
@@ -134,8 +134,8 @@ Io RemoteMemory::wait_for_keys(const Link::DialOptions& node) {
 // ---- probes ------------------------------------------------------------------------------------
 
 void RemoteMemory::probe(const std::optional<Link::DialOptions>& node) {
-  // A probe needs the node's RDMA remote keys, so fetch them first. A connection error can be
-  // ignored here: the caller shares this connection, and sees the error on its next request.
+  // Fetch the node's RDMA remote keys first. If the connection fails, the caller will see the error
+  // on its next request.
   if (!node && awaits_keys() && (ask_for_keys(*link_) != Io::kDone || awaits_keys())) return;
   const std::lock_guard lock(mutex_);
   for (const size_t path : paths_.due()) {
@@ -187,7 +187,7 @@ void RemoteMemory::connect(size_t path, size_t probes,
   paths_.rename(path, wire::nic_path(nics_[pair.theirs.load()].name));
   if (io == Io::kDone) {
     pair.lanes = std::move(lanes);
-    // Report one dummy byte of traffic, so that the node marks its NIC as working.
+    // The node considers a NIC healthy once it has carried traffic, so report one dummy byte.
     paths_.moved(path, Flow::kIn, 1, 0);
     paths_.works(path, fabric(path).nic());
   } else if (!ending_.load()) {

@@ -1,9 +1,8 @@
 // RemoteMemory reads a node's pool over UCX. Each local NIC forms one path (network_paths.h), and
 // is paired with one of the node's NICs.
 //
-// Background threads, called probes, connect and test each NIC before it is used. A read therefore
-// never waits for an RDMA connection. If the node is still registering its pool for RDMA, the
-// probes wait for it to finish.
+// Once the node has registered its pool for RDMA, background threads connect and test each NIC.
+// These threads are called probes. A read never has to wait for an RDMA connection.
 //
 // Threads: all methods are thread-safe. Each probe runs on its own thread.
 // Ownership: the destructor stops and joins the probe threads.
@@ -43,14 +42,14 @@ class RemoteMemory {
   ~RemoteMemory();
 
   // ---- probing the paths
-  // Starts the background RDMA connection tests that are due. A put needs the node to read the
-  // client's memory. To test that direction too, pass the node's address in `node`.
+  // Starts background tests that read the node's memory by RDMA. If `node` is given, they also
+  // check that the node can read the client's memory, as it does in a put.
   //
-  // REQUIRES: if `node` is nullopt, the connection passed to open() must still be open and idle.
-  // probe() may use that connection to fetch the RDMA remote keys.
+  // If `node` is nullopt, probe() may reuse the connection that was passed to open().
+  // REQUIRES: in that case, the connection is still open and idle.
   void probe(const std::optional<Link::DialOptions>& node);
-  // Waits until an RDMA path is up or all probes have failed. A timeout is not an error while the
-  // node is still registering its memory for RDMA: blocks then go over TCP until the node is ready.
+  // Waits until an RDMA path is up or all probes have failed. If the node is still registering its
+  // memory at the deadline, the call succeeds and the client uses TCP for now.
   Io wait_for_path(Deadline wait, std::string* error);
   NetworkPaths& paths() { return paths_; }
   bool works() const { return !paths_.for_slices(Flow::kIn).empty(); }
@@ -112,7 +111,7 @@ class RemoteMemory {
   // The node's NIC list is never empty. If UCX chooses the NICs, it has one unnamed entry.
   const std::vector<wire::Nic> nics_;
   const uint64_t blocks_;  // blocks_ is the pool's base address in the node's process.
-  // reads_back_ is true if the node is new enough to make a test read of this process's memory.
+  // If set, the node can test RDMA by reading the client's memory. Older nodes cannot.
   const bool reads_back_;
   const size_t turn_ = random_id().low >> 1;
   NetworkPaths paths_;
@@ -124,8 +123,8 @@ class RemoteMemory {
   // pieces_[i] holds the RDMA remote keys for reading the pool through the node's NIC i.
   std::vector<wire::PieceKeys> pieces_;
   std::atomic<bool> ending_{false};
-  // no_gpus_ says why GPUDirect is off. It is "" if GPUDirect was not requested, and null if it is
-  // on.
+  // no_gpus_ is null while GPUDirect is on. Otherwise it holds the reason for the failure, or "" if
+  // GPUDirect was not requested.
   std::atomic<const char*> no_gpus_{""};
   mutable std::mutex mutex_;
   std::condition_variable probed_;

@@ -50,8 +50,8 @@ uint32_t Policy::place_before(const List& list, Stamp wanted) const {
     while (at(nodes_[next].older) > wanted) next = nodes_[next].older;
     return next;
   }
-  // Concurrent requests have similar access times, so the block usually belongs near one end of the
-  // list. Search from both ends at once.
+  // Search from both ends at once. The search is usually short, because concurrent requests have
+  // similar access times.
   uint32_t from_new = list.newest;
   uint32_t from_old = list.oldest;
   while (true) {
@@ -69,6 +69,7 @@ void Policy::insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t nam
   }
   if (depth_of(stamp) >= kAnchoredDepthMin) anchors_.resize(kAnchors);
   const bool two = rule_.kind == PolicyKind::kTwoQueues;
+  // If a block is stored again soon after its eviction, the 2q policy treats it as reused.
   list_numbers_[id] = two && (came_back(name) || returns) ? 1 : 0;
   put_back(id, size_class, stamp, false);
 }

@@ -1,21 +1,20 @@
 // A Policy orders block ids for eviction. It only proposes victims; node/evictor.h evicts them.
 //
-// A Stamp is a last-access time. Its high bits hold the request's time, and its low bits break ties
-// by position in the prompt. Later blocks get lower stamps, so that a prompt is evicted from its
-// end.
+// A Stamp is a block's last-access time. Its low bits break ties between the blocks of one prompt,
+// so that the prompt is evicted from its end.
 //
 // Every eviction policy keeps its blocks in one or more lists, sorted by last access. The policies
 // differ in which list a block joins, and in which list they evict from first.
 //
 // The lru policy has a single list.
 //
-// The 2q policy has two lists: one for new blocks and one for reused blocks. It evicts new blocks
-// while they are the majority. A block that is put again soon after its eviction counts as reused.
+// The 2q policy has two lists: one for new blocks and one for reused blocks. It evicts from the
+// longer list.
 //
 // The lfu policy has one list per access count, and evicts the least used blocks first.
 //
-// The length_aware policy is like lfu, but treats blocks late in a prompt as older. It is meant
-// only for experiments, because a put into a full cache tends to evict its own prompt's blocks.
+// The length_aware policy is like lfu, but evicts the ends of long prompts sooner. It is only for
+// experiments, because it tends to evict the very prompt that is being stored.
 //
 // The adaptive policy marks blocks as "retain" or "evict first" (plan.h). A node uses these marks
 // to divide its blocks among three LRU lists (eviction/planned_order.h).
@@ -42,11 +41,10 @@ inline constexpr Stamp kNoStamp = UINT64_MAX;
 // The length_aware policy evicts the ends of long prompts sooner. It treats each block of a prompt
 // as 100 requests older than the block before it.
 inline constexpr uint64_t kBatchesPerBlock = 100;
-// In a cluster, block ages are measured in microseconds. There, the length_aware policy treats each
-// block of a prompt as 0.1 s older than the block before it.
+// A cluster measures age in microseconds instead of requests, so it uses this value (0.1 s) in
+// place of kBatchesPerBlock.
 inline constexpr uint64_t kClockedBatchesPerBlock = 100'000;
-// The length_aware policy makes blocks look older by subtracting from their access times. The LRU
-// clock starts well above zero to leave room for that.
+// The LRU clock starts well above zero, so that the length_aware policy can subtract from it.
 inline constexpr uint64_t kFirstBatch = kBatchesPerBlock << kDepthBits;
 
 enum class PolicyKind : uint8_t { kLru, kTwoQueues, kLfu, kLengthAware, kAdaptive };
@@ -74,8 +72,7 @@ class PolicyRule {
   std::atomic<int64_t> all_held_{0};
   // `gone_` counts the blocks that the 2q policy evicted before they were ever reused.
   std::atomic<int64_t> gone_{0};
-  // The 2q policy numbers its evictions, and remembers only the recent ones. `forgotten_` is the
-  // highest number that it has forgotten.
+  // `forgotten_` counts the evictions that the 2q policy no longer remembers.
   std::atomic<int64_t> forgotten_{0};
 };
 
@@ -86,8 +83,8 @@ class Policy {
   explicit Policy(PolicyRule& rule)
       : rule_(rule), num_lists_(rule.num_lists()), lists_((kNumClasses + 1) * num_lists_) {}
 
-  // Adds a block. `name` is the key's hash, which lets the 2q policy recognise a recently evicted
-  // block. Pass `returns = true` for a block that is being reused, such as one read back from SSD.
+  // Adds a block. `name` is the hash of its key. Set `returns` if the block is being reused, for
+  // example after a read from SSD.
   void insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t name, bool returns);
   // Updates a block's last-access time. The `used` flag says whether the access counts as a cache
   // hit.
@@ -104,8 +101,7 @@ class Policy {
 
   // Returns the next block to evict from a list, or nullopt if the list is empty.
   std::optional<uint32_t> victim(SizeClass size_class, unsigned list) const;
-  // Returns the last-access time of the list's next victim, or kNoStamp if the list is empty. The
-  // length_aware policy reports an earlier time for blocks late in a prompt.
+  // Returns the sort key of the list's oldest block (see order()), or kNoStamp for an empty list.
   Stamp oldest(SizeClass size_class, unsigned list) const;
   Stamp stamp_of(uint32_t id) const { return nodes_[id].stamp; }
   // Returns the total number of blocks. The block table uses this in its consistency check.
@@ -129,14 +125,13 @@ class Policy {
   List& list_of(uint32_t id, SizeClass size_class) {
     return lists_[size_class * num_lists_ + list_numbers_[id]];
   }
-  // The 2q and lfu policies keep separate lists for blocks with more hits. Returns whether this
-  // access promotes the block to such a list.
+  // Returns whether this access promotes the block, for example from 2q's "new" list to its
+  // "reused" list.
   bool rises(uint32_t id, bool used) const {
     return used && list_numbers_[id] + 1U < num_lists_ && !rule_.planned;
   }
-  // When a put extends a long prompt, the new blocks may get the prompt's old access time
-  // (node/registered_prefixes.h). They then belong deep inside the LRU list, which is slow to
-  // search. An Anchor points to the prompt's previous block, so the search can start there.
+  // A new block can inherit its prompt's old access time (node/registered_prefixes.h), and then
+  // belongs deep inside the LRU list. An Anchor remembers that place, to avoid a long search.
   struct Anchor {
     uint32_t id = kNone;
     const List* list = nullptr;
@@ -152,12 +147,12 @@ class Policy {
   std::vector<Node> nodes_;            // The index is the block's id.
   std::vector<uint8_t> list_numbers_;  // Maps a block's id to the list that it is on.
   std::vector<List> lists_;
-  // `anchors_` remembers the last inserted block of each long prompt. It is a hash table keyed by
-  // the prompt's access time. A collision overwrites the older entry.
+  // This hash table maps a long prompt's access time to its most recently inserted block. A
+  // collision overwrites the older entry.
   std::vector<Anchor> anchors_;
   size_t size_ = 0;
-  // This is the 2q policy's ghost list of blocks that were evicted without being reused. It maps
-  // each key hash to the eviction's sequence number.
+  // The 2q policy remembers the blocks that it evicted before their first hit. `gone_` maps their
+  // key hashes to sequence numbers.
   std::unordered_map<uint64_t, int64_t> gone_;
   std::deque<std::pair<int64_t, uint64_t>> gone_in_order_;
 };

@@ -41,8 +41,8 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
     ids_.emplace(names[depth], id);
     policy_.insert(id, kOnlyClass, stamp, names[depth], false);
   }
-  // Tell the adaptive policy that each block is now stored, and record whether it wants to keep
-  // that block. Go backwards, so that the prompt's last block is evicted first.
+  // Report the stored blocks to the adaptive policy. Go backwards, so that the prompt's last block
+  // is evicted first.
   for (size_t depth = plan_ ? names.size() : 0; depth-- > 0;)
     set_hint(ids_.at(names[depth]), plan_->moved(key_of(names[depth]), true));
   while (ids_.size() > capacity_) evict(&used.evicted);

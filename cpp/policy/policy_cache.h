@@ -54,10 +54,10 @@ class PolicyCache final : public Plan::Store {
   std::vector<uint64_t> names_;  // `names_[i]` is the key hash of block number i.
   std::vector<uint32_t> vacant_;
   static constexpr uint64_t kRetain = 1;
-  // `hints_` holds the adaptive policy's decision for each block: 0 for none, or kRetain to keep
-  // it. A larger value means "evict first", and is the block's key in the `evict_first_` map.
+  // `hints_[i]` says what the adaptive policy wants for block i. Zero means no preference, kRetain
+  // means "keep", and larger values mean "evict first".
   std::vector<uint64_t> hints_;
-  std::map<uint64_t, uint32_t> evict_first_;
+  std::map<uint64_t, uint32_t> evict_first_;  // Maps a value in `hints_` back to its block.
   uint64_t last_hint_ = kRetain;
 };
 

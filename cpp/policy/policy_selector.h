@@ -1,9 +1,8 @@
 // PolicySelector switches eviction between the adaptive policy and LRU. It compares how many hits
 // each of them would get on the same prompts.
 //
-// We switch between adaptive eviction and LRU once the unused policy has a clear lead in hits (a
-// CUSUM test). A small lead could be noise. It must therefore reach 1/16 of the cache's capacity,
-// and also four prompts' worth of blocks.
+// The selector switches policies only when the inactive one is clearly ahead in hits (a CUSUM
+// test), because a small lead could be noise.
 //
 // PolicySelector is not thread-safe.
 #pragma once
@@ -25,10 +24,10 @@ class PolicySelector {
         std::exp(-std::min(1 / kRecentPrompts, prompt.asked / (kRecentFills * capacity + 1)));
     recent_ = {recent_.asked * keep + prompt.asked, recent_.never_seen * keep + prompt.never_seen,
                recent_.gained * keep + prompt.gained};
+    // Give LRU a small advantage in the comparison.
     const double surplus = prompt.gained - kGainMin * prompt.asked;
-    // A bad eviction shows up as a miss only much later. To stay in use, the adaptive policy must
-    // therefore beat LRU by a margin: `due` extra hits for each new block. The better it has done
-    // recently, the larger the margin.
+    // The adaptive policy can look better than it is, because its mistakes cause misses only much
+    // later. To compensate, we charge it `due` hits for each new block.
     const double due =
         std::clamp(kDueShare * recent_.gained / (recent_.never_seen + 1), 0.0, kDueMax);
     const double evidence = is_active_ ? due * prompt.never_seen - surplus : surplus;
@@ -42,15 +41,16 @@ class PolicySelector {
   double gain() const { return recent_.asked == 0 ? 0 : recent_.gained / recent_.asked; }
 
  private:
+  // A policy takes over once its extra hits reach both 1/16 of the cache's capacity and four
+  // prompts' worth of blocks.
   static constexpr double kEnoughShare = 1.0 / 16, kEnoughPrompts = 4;
   static constexpr double kGainMin = 0.005, kDueShare = 0.25, kDueMax = 0.5;
-  // Hit counts are averaged over about the last 256 prompts. For a large cache the window is
-  // longer: it covers enough prompts to fill the cache four times.
+  // The moving average covers about 256 prompts, or enough prompts to fill the cache four times,
+  // whichever is more.
   static constexpr double kRecentPrompts = 256, kRecentFills = 4;
-  Blocks recent_;  // `recent_` sums the block counts of past prompts, with exponential decay.
-  // We compare adaptive eviction with LRU while only one of them is in use. These fields hold the
-  // other one's lead in hits, with a bias towards LRU. For example, 5 extra hits on a 10-block
-  // prompt add about 5 to `blocks_` and 0.5 to `prompts_`.
+  Blocks recent_;  // These totals decay exponentially, so they reflect recent prompts.
+  // These fields say how far the inactive policy is ahead of the active one. For example, 5 extra
+  // hits on a 10-block prompt add about 5 to `blocks_` and 0.5 to `prompts_`.
   double blocks_ = 0, prompts_ = 0;
   bool is_active_ = false;
 };

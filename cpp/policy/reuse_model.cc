@@ -11,12 +11,11 @@ namespace {
 // Blocks are counted in groups of similar age. Two groups merge once their ages are within about 6%
 // (1/16) of each other.
 constexpr Ticks kCohortShare = 16;
-// A hash collision with an evicted block (ghosts.h) looks like a reuse. If fewer than 1 in 1000
-// accesses are reuses, the model therefore assumes that nothing is reused.
+// Hash collisions cause a few false reuses (ghosts.h). If fewer than 1 in 1000 accesses are reuses,
+// the model ignores them as noise.
 constexpr double kNoiseShare = 1000;
-// When two old blocks are about equally likely to be reused, noise would decide which is evicted.
-// We want the older one to go, as in LRU. An old block's value therefore drops by 20% each time its
-// age doubles.
+// An old block loses 20% of its value each time its age doubles. Without this bias towards LRU,
+// noise would decide between blocks of similar value.
 constexpr double kDiscountPerBin = 0.946;
 // The reuse rate in each bin of the age histogram is averaged with three bins on either side.
 constexpr unsigned kSmoothBins = 3;
@@ -36,7 +35,7 @@ void ReuseModel::join_wait(Class of, Ticks since, Ticks now) {
   if (classes_[of] == nullptr) return;
   std::vector<Cohort>& cohorts = classes_[of]->cohorts;
   if (cohorts.empty() || since < cohorts.front().since) cohorts.insert(cohorts.begin(), {since, 0});
-  // end_wait() normally removes blocks from the model. With a count of -1, it adds one.
+  // end_wait() subtracts from the number of blocks, so passing -1 adds one block.
   end_wait(of, since, now, -1, false);
   ++num_waits_;
 }
@@ -62,12 +61,12 @@ void ReuseModel::count_wait(OneClass& one, Ticks since, Ticks now, int64_t block
   one.counts.waited[last] += weight * static_cast<double>(to - start_of(last));
 }
 
-// Some blocks are still waiting for their next access. This adds their idle time so far to the
-// statistics. It also merges groups of blocks that now have similar ages.
+// Adds each cohort's idle time to the age histogram, and merges cohorts of similar age.
 void ReuseModel::settle(OneClass& one, Ticks now) const {
   size_t kept = 0;
   for (const Cohort cohort : one.cohorts) {
     if (cohort.blocks <= 0) continue;
+    // Include the blocks that have not been reused yet. Otherwise the reuse rate would be too high.
     count_wait(one, cohort.since, now, cohort.blocks);
     Cohort* const last = kept == 0 ? nullptr : &one.cohorts[kept - 1];
     if (last != nullptr && (cohort.since - last->since) * kCohortShare < now - cohort.since) {
@@ -107,12 +106,12 @@ ReuseModel::Bins ReuseModel::Counts::rates(const Bins& prior, double prior_block
   return result;
 }
 
-// Computes, for each block age, the expected hits per unit of time in the cache. That ratio depends
-// on how much longer the block is kept, so we pick the duration with the best ratio.
+// Computes a block's expected hits per unit of time, for each possible age. It assumes that the
+// block will be evicted at the best moment.
 ReuseModel::Densities ReuseModel::densities(const Bins& rates, Ticks late) {
   struct AgeRange {
-    // `hits` is the chance that a block is reused within this range of ages, and `ticks` is its
-    // expected idle time there. `worth` is `hits` with a discount for old age.
+    // `hits` and `ticks` are a block's expected hits and idle time in this age range. `worth` is
+    // like `hits`, but gives late hits less weight.
     double hits, worth, ticks;
   };
   std::array<AgeRange, kBins> later;

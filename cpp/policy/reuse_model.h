@@ -1,12 +1,13 @@
-// ReuseModel learns how soon blocks are reused, so that the adaptive policy can evict the least
-// valuable ones. A block's value is its *hit density*: its expected hits per unit of time in the
-// cache. Blocks from similar prompts form a *class*, and each class has its own statistics.
+// ReuseModel learns how soon blocks are reused, so that the adaptive policy knows which to evict.
 //
-// A *wait* is the time between two accesses of a block. Evicting the block does not end its wait.
+// A block's value is its *hit density*: the expected hits per unit of time in the cache.
 //
-// The reuse rate at a given block age is the number of reuses divided by the time that blocks spent
-// at that age (a hazard rate). That time includes blocks that were never reused, or the rate would
-// be too high.
+// Blocks from similar prompts form a *class*. Each class has its own statistics.
+//
+// A *wait* is the time between two accesses of a block, even if the block is evicted in between.
+//
+// The *reuse rate* is the number of reuses divided by the total idle time (a hazard rate). It is
+// computed separately for each block age.
 //
 // ReuseModel is not thread-safe.
 #pragma once
@@ -27,20 +28,18 @@ class ReuseModel {
  public:
   using Class = uint8_t;
   static constexpr unsigned kClasses = 128;
-  // Similar blocks form a class, and each class learns its own reuse rate. A rare class has too few
-  // samples for that, so related classes also pool their samples in groups of six.
+  // A rare class of blocks has too few samples to learn from. Related classes therefore share their
+  // samples, in groups of six.
   static constexpr unsigned kGroupClasses = 6;
 
   // Records that some blocks were accessed at time `since`, and starts measuring their idle time.
   // REQUIRES: `since` never decreases from one call to the next.
   void begin_wait(Class of, Ticks since, int64_t blocks);
-  // Starts tracking a block that was appended to an earlier prompt. The block inherits that
-  // prompt's access time, `since`.
+  // Starts tracking a new block of an existing prompt. `since` is that prompt's access time.
   void join_wait(Class of, Ticks since, Ticks now);
   void end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool reused);
-  // Updates the model's predictions from the accesses seen so far. It then multiplies all counts by
-  // `keep`, so that old traffic fades out. A hit is worth less if the block must first stay idle
-  // for longer than `late`.
+  // Updates the predictions, then multiplies all counts by `keep` so that old traffic fades out.
+  // `late` is the age at which blocks start to lose value.
   void train(Ticks now, double prior_blocks, double keep, Ticks late);
   float density(Class of, Ticks age) const {
     return (classes_[of] != nullptr && classes_[of]->trained ? classes_[of]->density
@@ -66,8 +65,8 @@ class ReuseModel {
   struct Counts {
     Bins reused{}, waited{};
     void add(const Counts& other);
-    // Estimates the reuse rate at each block age. The estimate blends the measured counts with
-    // `prior`, which weighs as much as `prior_blocks` samples.
+    // Estimates the reuse rate at each block age. `prior` is the initial guess, and has the weight
+    // of `prior_blocks` samples.
     Bins rates(const Bins& prior, double prior_blocks) const;
   };
   // The model does not track single blocks. A Cohort counts all blocks that were last accessed at
@@ -79,8 +78,8 @@ class ReuseModel {
   struct OneClass {
     std::vector<Cohort> cohorts;  // The oldest cohort comes first.
     Counts counts;
-    // `crossing` counts the idle blocks that passed through each bin of the age histogram. Each
-    // entry stores the difference from the previous bin, so updating a range takes only two writes.
+    // `crossing` records how many blocks stayed idle through each age bin. It is a difference
+    // array, so updating a range of bins takes only two writes.
     Bins crossing{};
     Densities density{};
     bool trained = false;
@@ -93,7 +92,7 @@ class ReuseModel {
   Densities pooled_density_{};
   // `num_waits_` counts block accesses. Each train() scales it down, so old accesses fade out.
   double num_waits_ = 0;
-  // `trained_at_` is when train() last ran. The statistics already include all idle time before it.
+  // `trained_at_` is when train() last ran. Idle time up to then has already been counted.
   Ticks trained_at_ = 0;
 };
 

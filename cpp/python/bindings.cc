@@ -107,13 +107,12 @@ py::tuple to_python(const GetOutcome& outcome, const std::vector<BlockMemory>& b
                         py::bytes(bytes, outcome.bytes.size() * sizeof(uint64_t)));
 }
 
-// Runs the `wait` callback without the GIL. If a Python signal handler raises meanwhile, the
-// exception is saved for check() to rethrow, because exceptions must not unwind through the C++
-// core.
+// Runs the `wait` callback without the GIL.
 void Interruptible::run_blocking(const std::function<void()>& wait) {
   try {
     without_gil_if(state_ == nullptr, wait);
   } catch (py::error_already_set& raised) {
+    // A signal handler's exception must not unwind through the C++ core. check() rethrows it later.
     raised.restore();
   }
 }
@@ -180,8 +179,8 @@ struct OptionCoder {
   py::dict given, defaults;
 };
 
-// Prepares to pass the cached blocks to the node's next process. Returns two file descriptors: the
-// memory pool, and a file that lists its blocks. The caller must close both.
+// Prepares the cached blocks to survive a restart. Returns file descriptors for the memory pool and
+// for the list of its blocks. The caller must close both.
 std::pair<int, int> write_manifest(Node& node) {
   std::string error;
   const Descriptor manifest = without_gil_if(true, [&] { return node.write_manifest(&error); });
@@ -207,8 +206,8 @@ std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& 
     if (disks == nullptr && options.dead_disks.empty()) raise_error("DiskUnavailable", error);
     if (disks != nullptr) tier = std::make_unique<SsdTier>(std::move(disks));
   }
-  // After a restart, `claim_pool` takes over the blocks that the previous process left in memory.
-  // Do this after opening the disks, so that a disk error leaves those blocks untouched.
+  // Take over the blocks that the previous process left in memory. The disks are opened first, so
+  // that these blocks survive a disk error.
   if (!claim_pool.is_none()) options.kept_pool = claim_pool().cast<std::vector<int>>();
   std::shared_ptr<Node> node;
   try {
@@ -220,8 +219,7 @@ std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& 
     error = std::string("cannot start the pool's threads: ") + failed.what();
   }
   if (node == nullptr) raise_error("NotEnoughMemory", error);
-  // The node is destroyed with the GIL released, because its threads are slow to stop and may need
-  // the GIL themselves.
+  // The deleter releases the GIL, because the node's threads are slow to stop and may need the GIL.
   Node* const memory = node.get();
   return {memory, [last = std::move(node)](Node*) mutable {
             without_gil_if(PyGILState_Check() != 0, [&] { last.reset(); });
@@ -299,8 +297,7 @@ void Store::finish_close() {
   // and the transfers have been cancelled.
   without_gil_if(true, [&] {
     while (calls_.load() > 0 || transfers_->num_unfinished() > 0) {
-      // If the user presses Ctrl-C, stop waiting. Any Store method that is still running will
-      // finish closing the store when it returns.
+      // Stop waiting on Ctrl-C. If a call is still running, it will close the store on return.
       if (Interrupt::look()) return finished_.store(false);
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
     }
@@ -309,8 +306,8 @@ void Store::finish_close() {
     // The memory pool is freed once no other store or zero-copy view refers to the node.
     node_.reset();
   });
-  // Drop the remaining transfers, because they would keep this store alive. This step comes last
-  // because it may run Python finalizers.
+  // The remaining transfers would keep this store alive. Free them last, because that may run
+  // Python finalizers.
   if (finished_.load()) const auto uncollected = std::exchange(lent_, {});
 }
 

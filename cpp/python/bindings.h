@@ -23,20 +23,20 @@
 
 namespace kvstore {
 
-// Memory copies below this size keep the GIL, because they take at most about 50 us and reacquiring
-// the GIL could take longer.
+// We keep the GIL when copying fewer bytes than this. Such a copy takes at most about 50 us, and
+// reacquiring the GIL could take longer.
 inline constexpr uint64_t kShortCopyBytes = uint64_t{256} << 10;
 
 // A blocked call lets Python's signal handlers run at this interval.
 inline constexpr Nanos kSignalPause = 100 * kMillisecond;
 
-// Reacquires the GIL. If the interpreter is shutting down, the thread sleeps forever instead.
-// Python would otherwise kill the thread by unwinding its stack, which aborts the process inside a
-// noexcept function.
+// Reacquires the GIL. Never returns if the interpreter is shutting down.
 inline void take_gil_back(PyThreadState* state) {
   try {
     PyEval_RestoreThread(state);
   } catch (abi::__forced_unwind&) {
+    // Python is trying to kill this thread by unwinding its stack. That would abort the process in
+    // a noexcept function, so sleep forever instead.
     while (true) pause();
   }
 }
@@ -208,8 +208,8 @@ class Store {
     Endpoint* operator->() const { return &current(); }
     Transport& current() const { return store_.choice_->current(); }
     const std::shared_ptr<TransportChoice>& choice() const { return store_.choice_; }
-    // Calls `work` with the store's client. If the server turns out to be a master, `work` is
-    // retried with the cluster client. Use run() for any request that could be the store's first.
+    // Calls `work` with the store's client. If the server turns out to be a master, run() retries
+    // with the cluster client. A store's first request should therefore go through run().
     template <class Work>
     auto run(bool releases_gil, const Work& work) const {
       return without_gil_if(releases_gil, [&] { return store_.choice_->call(work); });
@@ -275,8 +275,8 @@ class Store {
 
   // Returns the in-process node. Raises InvalidArgument if the store uses a remote server.
   std::shared_ptr<Node> node();
-  // Returns the deadline and cancellation flag for a call. A timeout of zero means "do not wait for
-  // free space", and sets no deadline.
+  // Returns the deadline and cancellation flag for a call. With a timeout of zero, the call has no
+  // deadline, but does not wait for free space.
   CallLimits limits_for(int64_t timeout_ns) const;
   // Returns whether a call that copies this many bytes should release the GIL.
   bool should_release_gil(uint64_t bytes) const { return bytes >= kShortCopyBytes || !quick_; }

@@ -50,9 +50,10 @@ struct Place {
 
 // This class keeps Python objects alive while C++ uses their memory.
 //
-// Python must not resize memory while C++ uses it. For a bytearray or similar object, we prevent
-// that by holding a Py_buffer. For a NumPy array, a plain reference is enough and costs less. A
-// torch tensor also gets only a reference, which does not prevent resize_().
+// An object must not be resized while C++ uses its memory:
+//   - A bytearray or similar object is protected by a Py_buffer.
+//   - A NumPy array is protected by a plain reference, which is cheaper.
+//   - A torch tensor is not protected against resize_().
 class Exports {
  public:
   Exports() = default;
@@ -72,8 +73,8 @@ class Exports {
   std::deque<Py_buffer> buffers_;
 };
 
-// ArrayReader inspects the arrays of one argument. It checks that each has accessible memory and
-// the right dtype, that targets are writable, and that all are on the CPU or all on one GPU.
+// ArrayReader validates the arrays in one Python argument, and locates their memory. The arrays
+// must all be on the same device.
 class ArrayReader {
  public:
   ArrayReader(Exports* exports, bool writable, std::optional<std::string> dtype_name);

@@ -38,8 +38,8 @@ std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Tra
   const std::vector<Held> gone = take_back_abandoned();
   std::shared_ptr<Transfer> transfer;
   try {
-    // An embedded store runs prefix matches inline, because a match takes less time than waking a
-    // worker thread.
+    // In an embedded store, a prefix lookup runs on the caller's thread. That is faster than waking
+    // a worker.
     transfer = transfers_->submit(std::move(work), kind == Kind::kMatch && local_, kind, chain);
   } catch (const std::system_error& error) {
     raise_error("NotEnoughMemory", std::string("no thread for background calls: ") + error.what());
@@ -56,8 +56,8 @@ std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Tra
   return transfer;
 }
 
-// Stops tracking a transfer, and returns its Python objects. Freeing them may run finalizers, so
-// the caller must finish updating the store first.
+// Stops tracking a transfer, and returns its Python objects. The caller must keep them until it has
+// finished updating the store, because freeing them may run finalizers.
 Store::Held Store::take_back(uint64_t id) {
   const auto at = lent_.find(id);
   if (at == lent_.end()) return {};

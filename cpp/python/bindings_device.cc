@@ -46,8 +46,8 @@ std::string DeviceArrays::add(py::handle array, uintptr_t address) {
 
 std::unique_ptr<DeviceUse> DeviceArrays::record_event(bool ordered) const {
   if (device_ == nullptr) return nullptr;
-  // Run the GPU self-test before the transfer's timeout starts. An error is ignored here, because
-  // the transfer will report it.
+  // Run the GPU self-test now, so that it does not use up the transfer's timeout. If the test
+  // fails, the transfer will report the error.
   std::string unprepared;
   without_gil_if(!device_->prepared(), [&] { device_->prepare(&unprepared); });
   auto use = std::make_unique<DeviceUse>();

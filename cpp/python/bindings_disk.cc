@@ -59,8 +59,8 @@ std::vector<std::string> folders(Node& node) {
   return opened;
 }
 
-// Decides after a restart which SSDs keep their blocks. For each disk, it returns the decision, the
-// index of the journal to restore from (or None), and a batch size.
+// Decides which SSDs keep their blocks after a restart. Returns one tuple per disk: (decision,
+// journal index or None, batch size for restore()).
 py::list begin_restore(Node& node, const std::vector<std::optional<JournalTable>>& heads) {
   if (heads.size() != ssd_of(node).size())
     raise_error("InvalidArgument", "give one table per disk");
@@ -72,8 +72,8 @@ py::list begin_restore(Node& node, const std::vector<std::optional<JournalTable>
   return outcomes;
 }
 
-// Restores the blocks in some of a disk's numbered regions. The caller must pass whole batches. For
-// example, if begin_restore() returned a batch size of 8, regions 0 to 7 belong in the same call.
+// Restores the blocks in the given disk regions. Pass the regions in whole batches: if
+// begin_restore() returned a batch size of 8, pass regions 0 to 7 together.
 void restore(Node& node, size_t disk, const std::map<std::string, py::buffer>& given) {
   if (disk >= ssd_of(node).size()) raise_error("InvalidArgument", "there is no such disk");
   std::vector<py::buffer_info> views;

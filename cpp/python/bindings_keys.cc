@@ -1,5 +1,5 @@
-// This file binds key hashing and checksums, and releases the GIL for large inputs. kvstore/keys.py
-// validates user input, so most checks here only guard against reading past the end of a buffer.
+// This file holds the bindings for key hashing and checksums. Most checks here only prevent buffer
+// overruns, because kvstore/keys.py has already validated the input.
 
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
@@ -53,7 +53,7 @@ ChainHash chain_hash(const py::bytes& hash) {
   return result;
 }
 
-// Allocates `count` keys and calls `fill` on them, without the GIL if many bytes are hashed.
+// Allocates `count` keys, and calls `fill` to compute them. Releases the GIL for large inputs.
 template <typename Fill>
 py::bytes new_keys(size_t count, size_t bytes_hashed, Fill&& fill) {
   PyObject* bytes = PyBytes_FromStringAndSize(nullptr, static_cast<Py_ssize_t>(count * kKeyBytes));
