@@ -27,8 +27,8 @@ void note_positions(Member& member, std::span<const DiskHistory> disks) {
 
 // ---- members -----------------------------------------------------------------------------------
 
-// If the master has not been able to read its state store since startup, it admits nodes without
-// validating them, so that the cache keeps serving.
+// The state store may be unreachable when the master starts. To keep the cache serving, the master
+// admits nodes anyway and validates them later.
 Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* reply) {
   const uint64_t epoch = join.self.epoch;
   if (join.self.version >= 4) {
@@ -56,16 +56,15 @@ Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* re
   if (!member_records_.is_known()) member.record.unchecked = join;
   member.record.has_changed = true;
   register_member(member, &join);
-  // The node's first report will say how peers can reach it. Set the flag again, so that the master
-  // persists that information too.
+  // The node's first report will say how peers can reach it. Set has_changed again, so that this
+  // information is persisted too.
   member.record.has_changed = true;
   reply->missed = take_missed(member);
   return &member;
 }
 
-// Returns true if the joining node's disk may be a clone, such as a restored volume snapshot. The
-// node is then kept out, because a clone may hold blocks that were removed from the original. The
-// master can tell the two disks apart only after a write to the original.
+// Returns true if the joining node's disk may be a clone, such as a restored snapshot. A clone is
+// unsafe, because it may still hold blocks that clients have removed.
 bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wire::Joined* reply) {
   bool must_wait = false;
   for (const auto& [number, other] : members_.table()) {
@@ -78,16 +77,17 @@ bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wir
     // clone.
     if (share_address(other->node, join.self)) continue;
     if (is_running(*other)) reply->twin = other->node.address;
-    // Another node has the same disk id. If that node reported recently, it may be about to
-    // reconnect. Make the joining node wait, so that the two do not run at the same time.
+    // Two nodes with the same disk id must not run at once. If the other node reported recently, it
+    // may still be running, so the joining node must wait.
     must_wait |= !join.disks.empty() && now - other->reported_at < timing.master.settling &&
                  now >= other->restarts_until;
   }
+  // A clone looks outdated only after the original disk has received a new write.
   std::vector<uint64_t> old_disks =
       outdated(join.disks, member_records_.find(join.self.epoch) != nullptr);
   must_wait |= !old_disks.empty();
-  // A node exits when it hears that its disks are outdated, so the master must be sure. While the
-  // state store is unreachable, the master's own data may be stale, so the node just waits.
+  // This reply makes the node exit, so it must not be based on stale data. Send it only while the
+  // state store is reachable.
   if (member_records_.error().empty()) reply->outdated = std::move(old_disks);
   return must_wait || !reply->twin.empty();
 }
@@ -98,33 +98,33 @@ std::vector<uint64_t> MemberRegistry::outdated(std::span<const DiskHistory> disk
   for (const DiskHistory& disk : disks) {
     const auto latest = member_records_.position_of(disk.disk);
     if (!latest || disk.runs.empty() || disk.includes(*latest)) continue;
-    // The disk looks outdated, but that can be a false alarm. While its Join request waited here,
-    // the same node process may have reported newer writes to another master.
+    // A Join request can arrive late, after the same node process has reported newer writes. In
+    // that case, the disk only looks outdated.
     if (!is_member || latest->run != disk.runs.back().run) ids.push_back(disk.disk);
   }
   return ids;
 }
 
-// Persists how far the node has written each disk's journal, so that an older snapshot of the disk
-// can be detected. Skips any disk that another node process has taken over.
+// Persists the journal position of each of the node's disks. The master uses these positions to
+// detect a disk that was restored from an old snapshot.
 void MemberRegistry::store_positions(const Member& member) {
   for (const auto& [disk, position] : member.record.positions) {
     const auto stored = member_records_.position_of(disk);
+    // If `run` differs, another node process has taken over the disk.
     if (stored && stored->run == position.run && stored->number < position.number)
       member_records_.set_position(disk, position);
   }
 }
 
-// The master eventually forgets an offline node, along with the remove requests that the node
-// missed. If such a node rejoins, any of its blocks may be stale. Returns what the joining node
-// must drop: all blocks (kEverything), its SSD blocks (kDisks), or nothing (null).
+// If a node stays offline too long, the master loses track of which of its blocks were removed.
+// This function returns what the node must then drop: kEverything, kDisks, or null for nothing.
 const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   if (member_records_.id() == 0 || member_records_.find(join.self.epoch) != nullptr) return nullptr;
   if (join.membership_id == member_records_.id() && !member_records_.has_storage(join.storage))
     return wire::Missed::kEverything;
   const auto is_lost = [&](uint64_t id) {
-    // Check whether this cluster has used the disk before. If the node could not read the disk's
-    // journal, rely on the master's own record of the disk.
+    // The disk's journal says whether this cluster has used the disk before. If the journal was
+    // unreadable, check the master's records instead.
     const auto disk = std::ranges::find(join.disks, id, &DiskHistory::disk);
     const bool has_served = disk != join.disks.end()
                                 ? disk->membership_id == member_records_.id()
@@ -134,9 +134,9 @@ const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   return std::ranges::any_of(join.storage, is_lost) ? wire::Missed::kDisks : nullptr;
 }
 
-// A node's disks may be missing when it restarts for an upgrade to wire version 5. Those disks keep
-// the old format, so the master could not tell later whether their blocks are stale. This function
-// saves an instruction to empty the disks if they ever come back.
+// Handles a node that was upgraded to wire version 5 while its disks were missing. The disks still
+// have the old format, which the master cannot check for stale blocks. They must therefore be wiped
+// if they come back.
 void MemberRegistry::keep_older_disks(const Member& member) {
   const std::vector<uint64_t>& own = member.record.storage;
   for (const auto& [epoch, record] : std::map(member_records_.records())) {
@@ -154,8 +154,7 @@ void MemberRegistry::keep_older_disks(const Member& member) {
 
 void MemberRegistry::tick(bool leads, Nanos now) {
   for (const auto& [number, member] : members_.table()) {
-    // Once a node has stopped, persist how far it wrote each disk's journal. While the node runs,
-    // that number changes too often to persist.
+    // A running node's journal positions change too often to persist, so wait until it has stopped.
     if (!is_running(*member)) store_positions(*member);
     const Nanos left = member->reported_at + timing.master.absence - now;
     if (!member->node.suspect || !can_be_owed(*member) || left > timing.master.fence) continue;
@@ -185,16 +184,16 @@ void MemberRegistry::unlist(Member& member) {
   members_.note_change();
 }
 
-// Records the node as active, and removes any other node with the same address, disk or DRAM pool.
-// `join` is null if a report triggered the call.
+// Marks the node as active, and removes any other node with the same address, disk or DRAM pool.
+// `join` is the node's Join request, or null if the caller is handling a periodic report.
 void MemberRegistry::register_member(Member& member, const wire::Join* join) {
   const MemberRecords::Record* const known = member_records_.find(member.node.epoch);
   if (!uses_grpc(member) && member_records_.is_known()) {
     if (const char* const lost = join == nullptr ? nullptr : lost_removals(*join))
       member_records_.defer_all(member.node.epoch, lost);
     if (join != nullptr && join->self.version >= 5 && join->disks.empty()) keep_older_disks(member);
-    // Two masters may know this node by different addresses, and could overwrite each other in the
-    // state store forever. So keep the stored address until the node rejoins or reports a change.
+    // Keep the stored address unless the node has rejoined or changed. Two masters may know the
+    // node by different addresses, and they must not take turns overwriting its record.
     MemberRecords::Record record{member.node, member.state.route, member.record.storage};
     if (known != nullptr && !member.record.has_changed)
       record = {known->node, known->route, member.record.storage};
@@ -206,8 +205,7 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
     member.record.has_changed = false;
   }
   for (const auto all = members_.snapshot(); const auto& [number, other] : *all) {
-    // A periodic report may be stale, so it must not push a responsive node out of the cluster.
-    // Only a Join request may do that.
+    // Replacing a responsive node requires a Join request, because a periodic report may be stale.
     if (other.get() == &member || (join == nullptr && !other->node.suspect)) continue;
     const std::vector<uint64_t>& storage = other->record.storage;
     if (std::ranges::find_first_of(storage, member.record.storage) != storage.end()) {
@@ -220,16 +218,15 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
   publish();
 }
 
-// Retires the node `before`, because a new node has taken its address. If the old node's blocks can
-// survive a restart, the state store keeps its entry. That node may still come back at another
-// address.
+// Retires an old node (`before`) whose address now belongs to a new node (`member`).
 void MemberRegistry::give_up_address(const Member& before, const Member& member) {
   const std::vector<uint64_t>& storage = before.record.storage;
   if (storage.empty()) return member_records_.erase(before.node.epoch);
+  // Keep the old node's record, because the node may come back with its blocks at another address.
   member_records_.forget(before.node.epoch);
   const auto is_disk = [&](uint64_t id) { return member_records_.position_of(id).has_value(); };
-  // A diskless node restarted on the same host, but did not inherit its old DRAM pool. Treat that
-  // pool as lost. If a node ever joins with the pool, it must drop all the blocks.
+  // If a diskless node has restarted on the same host with a new DRAM pool, give up on the old
+  // pool. Any node that later joins with the old pool must empty it.
   if (member_records_.is_known() && before.node.version >= 5 && before.host == member.host &&
       std::ranges::none_of(storage, is_disk))
     member_records_.defer_all(before.node.epoch, wire::Missed::kEverything);
@@ -338,8 +335,8 @@ void MemberRegistry::publish() {
   }
   stores_removals_.store(member_records_.is_durable() && member_records_.is_known());
   durable_.store(stores_removals_.load() && all_apply);
-  // Clients cache two values with the node list: the membership hash, and whether offline nodes may
-  // hold blocks. If either value changes, make the clients fetch the list again.
+  // Clients cache `digest` and `any_forgotten` along with the node list. If either value changes,
+  // make the clients fetch the list again.
   const bool any_forgotten = !member_records_.to_defer_for(wire::Missed::kEverything).empty();
   const bool has_changed = any_forgotten_.exchange(any_forgotten) != any_forgotten;
   if (digest_.exchange(digest | 1) != (digest | 1) || has_changed) members_.note_change();
@@ -394,16 +391,15 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
   std::vector<std::string> damaged = member_records_.on_read(ticket, stored, rewound);
   if (known) erase_revived(*known);
   for (const auto all = members_.snapshot(); const auto& [number, member] : *all) {
-    // Validate the nodes that joined before the state store could be read. A node with an outdated
-    // disk is removed, and learns the reason when it tries to rejoin.
+    // If this node joined while the state store was unreachable, validate its disks now.
     if (const auto join = std::exchange(member->record.unchecked, std::nullopt)) {
       outdated(join->disks, true).empty() ? register_member(*member, &*join)
                                           : members_.remove(number);
     }
     const uint64_t epoch = member->node.epoch;
     const MemberRecords::Record* const record = member_records_.find(epoch);
-    // Another master may have marked this node as gone. Keep the node if it still reports to this
-    // master, because its next report will mark it as active again.
+    // Another master may have marked this node as gone. Remove the node only if it has stopped
+    // reporting to this master too.
     if (!uses_grpc(*member) && member->node.suspect && !member_records_.is_absent(epoch) &&
         (record == nullptr || record->state != MemberRecords::State::kActive))
       members_.remove(number);
@@ -419,12 +415,12 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
   return damaged;
 }
 
-// Restoring the state store from a backup can bring back entries for node processes that have since
-// restarted. This function erases those entries again. The restarted nodes have already applied the
-// remove requests that were saved for the old processes.
+// Erases obsolete node records that reappeared when the state store was restored from a backup.
 void MemberRegistry::erase_revived(const std::map<uint64_t, MemberRecords::Record>& known) {
   for (const auto& [number, member] : members_.table()) {
     if (!is_running(*member) || !member->record.is_stored) continue;
+    // This node has already applied the remove requests that were saved before its restart, so its
+    // older records are safe to erase.
     for (const uint64_t epoch : member_records_.with_predecessors(member->node.epoch)) {
       if (!known.contains(epoch)) member_records_.erase(epoch);
     }

@@ -1,14 +1,14 @@
 // MemberRegistry keeps the master's in-memory table of nodes (members.h) in sync with the persisted
-// list (member_records.h). An unresponsive node stays in the table, because it must still be told
-// about removed blocks. Operators also need to see it.
+// list (member_records.h). An unresponsive node stays in the table. Operators need to see it, and
+// it must still learn which blocks were removed.
 //
-// An offline node must not bring back a block that a client has removed. For example:
-//   1. Node A stops reporting, so tick() tells clients not to read from A.
+// A removed block must not reappear when an offline node returns. For example:
+//   1. Node A stops reporting. tick() tells clients not to read from A.
 //   2. The leading master marks A as offline.
-//   3. A client removes block K from the other nodes. defer() saves that request for A.
-//   4. A reconnects. join() waits until the state store lists A as active, and then sends A the
-//      saved request.
-//   5. A removes K before reporting any block. Once A confirms this, the master erases the request.
+//   3. A client removes block K. defer() saves that request for A.
+//   4. Node A reconnects. join() waits until the state store lists A as active.
+//   5. join() sends the saved request, and A removes K before it reports any block.
+//   6. Node A confirms the removal, and the master erases the request.
 //
 // Any thread may call the registry. Methods take Members::lock() unless noted. The class reads no
 // clock: callers pass `now`.
@@ -24,22 +24,19 @@ class MemberRegistry {
   explicit MemberRegistry(Members& members) : members_(members) {}
 
   // ---- REQUIRES: Members::lock() is held for the methods of this section.
-  // Admits a node to the cluster, or returns null if the node cannot join now. For example, the
-  // master may still be waiting for its state store. If the node is refused for using a cloned
-  // disk, `reply` says so.
+  // Admits a node to the cluster. Returns null if the node is refused or must try again later.
   Member* join(const wire::Join& join, Nanos now, wire::Joined* reply);
-  // Stops clients from reading from nodes that have not reported for a while. The leader later
-  // marks those nodes as absent.
+  // If a node has not reported for a while, tick() tells clients to stop reading from it. The
+  // leading master later marks the node as offline.
   void tick(bool leads, Nanos now);
   // Updates what the master has persisted about a node, using the node's latest report. Also fills
   // in the membership fields of `reply`.
   void on_report(Member& member, const wire::Report& report, wire::Reported* reply);
-  // Marks the node as offline, so that clients can remove blocks without reaching it. Does nothing
-  // if the master cannot save those removals for the node (see can_be_owed()).
+  // Marks the node as offline, so that clients can remove blocks without waiting for it. Does
+  // nothing if can_be_owed() is false.
   void mark_absent(Member& member);
-  // Returns true if the master can save remove requests while this node is offline, and deliver
-  // them later. The master needs a state store for that, and the node needs wire version 4 or
-  // later.
+  // Returns true if the master can save the remove requests that this node misses while offline.
+  // This feature needs a state store and wire version 4 or later.
   bool can_be_owed(const Member& member) const;
   // Removes the node from the master's in-memory table. The state store keeps its entry for the
   // node, because the node may come back with its blocks.

@@ -26,8 +26,8 @@ Member* Members::with_epoch(uint64_t epoch) const {
   return at == table_->end() ? nullptr : at->second.get();
 }
 
-// A node that rejoins at a different address is added as a new node, because clients cache each
-// node's address.
+// Clients cache each node's address, so the address must not change. A node that rejoins at a
+// different address is therefore added as a new node.
 Member& Members::join(wire::ClusterNode self, Nanos now) {
   for (const auto all = snapshot(); const auto& [number, member] : *all) {
     if (member->node.epoch != self.epoch) continue;

@@ -15,8 +15,8 @@
 
 namespace kvstore {
 
-// Returns true if two nodes have the same endpoint. Equal loopback addresses or Unix socket paths
-// count only if the nodes are on the same host.
+// Returns true if two nodes have the same address. For a loopback address or a Unix socket, the
+// nodes must also be on the same host.
 bool share_address(const wire::ClusterNode& one, const wire::ClusterNode& other);
 
 struct SilenceLimits {
@@ -41,8 +41,8 @@ class Members {
   Member* with_epoch(uint64_t epoch) const;
 
   Member& join(wire::ClusterNode self, Nanos now);
-  // Adds a node to the table. If `self.suspect` is set, the node counts as unresponsive from the
-  // start, and its blocks do not count as replicas.
+  // Adds a node to the table. Set `self.suspect` to add an unresponsive node, whose blocks do not
+  // count as replicas.
   Member& add(wire::ClusterNode self, Nanos now);
   void on_report(Member& member, Nanos now);
   // Detects the nodes that have stopped reporting. Returns those that have been silent long enough
@@ -50,7 +50,7 @@ class Members {
   std::vector<NodeNumber> tick(Nanos now);
   void remove(NodeNumber number);
   void note_change();  // Makes clients fetch the node list again.
-  void publish();      // Refreshes the lock-free flags all_reported() and any_suspect().
+  void publish();      // Updates the results of all_reported() and any_suspect().
 
   // The three methods below need no lock.
   uint64_t changes() const { return changes_.load(); }

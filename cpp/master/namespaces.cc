@@ -43,9 +43,8 @@ void Namespaces::on_report(const wire::Report& report,
     if (is_alive) space->nodes[report.node] = each.version;
     raise(space, each.version);
   }
-  // A namespace may come back into use after it has expired. The node does not resend an unchanged
-  // version number, so the loop above misses that namespace. Find it in the node's usage statistics
-  // instead.
+  // The loop above sees only new or changed namespaces. An expired namespace that is back in use
+  // appears only in the node's usage statistics.
   for (const wire::NamespaceUsage& use : report.usage) {
     Space* const space = is_live(use.digest) ? find(use.digest) : nullptr;
     if (space == nullptr) continue;
@@ -103,8 +102,7 @@ std::optional<uint32_t> Namespaces::clear(const std::string& digest, uint32_t le
   const std::lock_guard lock(mutex_);
   Space* const space = find(digest);
   if (space == nullptr) return std::nullopt;
-  // A namespace that is new to this master has version 0 here, but nodes start it at version 1. So
-  // clearing it must raise the version to at least 2.
+  // Nodes start every namespace at version 1, so the new version must be at least 2.
   raise(space, std::max({space->version + 1, least, 2U}));
   return space->version;
 }

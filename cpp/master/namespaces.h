@@ -35,8 +35,8 @@ class Namespaces {
   };
 
   void name(const std::string& digest, const std::string& record);
-  // Records which version of each namespace the reporting node has. The `is_live` callback must
-  // return false for an expired namespace.
+  // Records the namespace versions from a node's report. The `is_live` callback must return false
+  // for an expired namespace.
   void on_report(const wire::Report& report,
                  const std::function<bool(const std::string&)>& is_live);
   void end(const std::string& digest);
@@ -48,8 +48,8 @@ class Namespaces {
                    const MemberRecords& member_records) const;
   // Returns the versions that have changed since the cursor `*seen`, and advances the cursor.
   std::vector<wire::NamespaceVersion> changed_since(uint64_t* seen) const;
-  // Raises the namespace's version, to `least` or higher, and returns the new version. Returns
-  // nullopt if the table of namespaces is full.
+  // Clears a namespace by raising its version. `least` is a lower bound for the new version.
+  // Returns the new version, or nullopt if there are too many namespaces.
   std::optional<uint32_t> clear(const std::string& digest, uint32_t least);
   uint32_t version(const std::string& digest) const;  // An unknown namespace has version 1.
   // Adopts a version from the state store, if it is higher than the current one.
@@ -65,8 +65,8 @@ class Namespaces {
     // uses it to find the changes that a node has not seen yet.
     uint64_t changed = 0;
     std::map<NodeNumber, uint32_t> nodes;
-    // `gone` holds the ids (epochs) of the nodes that left the cluster with blocks of this
-    // namespace. Clearing the namespace empties the list.
+    // These nodes have left the cluster, but may still hold blocks of this namespace. Each entry is
+    // a node's id (epoch).
     std::vector<uint64_t> gone{};
   };
   Space* find(const std::string& digest);

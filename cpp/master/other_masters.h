@@ -81,7 +81,7 @@ class OtherMasters {
       return now - each.second.heard <= timing.master.shared_counts_ttl;
     });
   }
-  // Returns the hit statistics of each other master, without the hit-ratio curve.
+  // Returns the other masters' hit statistics, one entry per master. Hit-ratio curves are omitted.
   std::vector<wire::HitStatsReply> hit_stats(Nanos now) const {
     std::vector<wire::HitStatsReply> all;
     const std::lock_guard lock(mutex_);
@@ -111,10 +111,10 @@ class OtherMasters {
   struct Master {
     Nanos heard = 0, period = 0, whole_until = 0;
     wire::Complaints complaints;
-    // `requested` is the number of blocks that clients looked up at this master, in all namespaces.
+    // `requested` is the total number of blocks that the master's clients have looked up.
     uint64_t requested = 0;
     std::map<std::string, Counts> by_namespace;
-    // `slow` holds the ids (epochs) of the nodes that this master's clients have found slow.
+    // The master's clients consider these nodes slow. Each entry is a node's id (epoch).
     std::vector<uint64_t> slow;
     std::vector<wire::SpaceHitStats> hit_stats;
   };

@@ -10,8 +10,7 @@ constexpr unsigned kDrainRoundsMax = 6;
 
 }  // namespace
 
-// Starts a scan of the node for under-replicated blocks, if one is due. A running scan is allowed
-// to finish first. Otherwise, frequent membership changes could restart it forever.
+// Starts the node's next scan for under-replicated blocks, if a scan is due.
 void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, Nanos now) {
   MemberCopies& copies = member.copies;
   // An operator who asks for a dry run of a drain is waiting for the answer. So start the dry run
@@ -23,6 +22,7 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
     copies.repair_due |= copies.scan.pass == Pass::kRepair;
     copies.scan = {Pass::kDryRun, next_scan_++, now, {dry_run}};
   }
+  // Let a running scan finish. If every membership change restarted it, the scan might never end.
   if (copies.scan.pass != Pass::kNone || now < copies.scan_due) return;
   Pass pass = copies.repair_due ? Pass::kRepair : Pass::kRecount;
   if (member.drains()) {
@@ -40,17 +40,15 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
   } else if (!settled) {
     return;
   }
-  // Clearing the copy queue loses nothing. The new scan finds the same under-replicated blocks and
-  // queues them again, most recently used first.
+  // It is safe to clear the queue, because the new scan will find the same blocks again.
   if (pass == Pass::kRepair) copies.queue.blocks.clear();
   copies.scan = {pass, next_scan_++, now};
   copies.scan_due = kNever;
   copies.repair_due = false;
 }
 
-// Returns the longest time that an unused block survives on any node except `without`. Copying an
-// older block is pointless, because the receiving node would evict it at once. Returns kNever if no
-// other node can receive copies.
+// Returns the age limit for copying blocks to other nodes, or kNever for no limit. Any older block
+// would be evicted as soon as it arrived. `without` is the source node.
 Nanos CopyScheduler::oldest_age_kept(const Member& without) const {
   Nanos oldest = -1;
   for (const auto& [number, member] : members_.table()) {

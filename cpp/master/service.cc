@@ -24,8 +24,8 @@ std::vector<wire::NodeState> states_of(const std::vector<MemberStatus>& members)
   return states;
 }
 
-// Adds a prefix match to the hit statistics, and returns the number of blocks hit. A block counts
-// as a miss if all its nodes are unresponsive, or if a tensor-parallel rank's shard is missing.
+// Adds a prefix match to the hit statistics, and returns the number of hits. A block is a hit only
+// if every TP rank has stored its shard and a responsive node holds the block.
 uint32_t count_hit_stats(Master& master, const wire::Locate& message, const wire::Located& located,
                          HitStats::Space& space, Nanos now) {
   size_t hits = 0, on_disk = 0;
@@ -47,8 +47,8 @@ Outcome explain_at_master(Master& master, const wire::Explain& message,
   HitStats& hit_stats = master.hit_stats;
   wire::Explained why = hit_stats.explain(space, message.keys, of_tenant || message.denied, now);
   why.node_away = of_tenant && (master.holdings.any_silent() || hit_stats.lost_node_lately(now));
-  // The client missed this block. If a live node holds it, conclude that the client cannot reach
-  // that node.
+  // The client had a cache miss. If a live node does hold the block, assume that the client could
+  // not reach that node.
   if (!of_tenant && !message.denied && !message.keys.empty() && why.cause != Cause::kNodeAway &&
       master.holdings.holds_all_shards(message.keys.front(), message.ranks))
     why = {0, 0, Cause::kNodeAway, 1, -1, why.remembers};
@@ -66,8 +66,8 @@ void find_runs(Master& master, const wire::Locate& message, wire::Located* locat
   });
 }
 
-// Answers a prefix match for a model with several KV cache groups. Only the first group counts in
-// the hit statistics, so this function also replaces message->keys with that group's keys.
+// Answers a prefix match for a model with several KV cache groups. On return, message->keys holds
+// the first group's keys, which the caller needs for the hit statistics.
 void find_writers(Master& master, wire::Locate* message, wire::Located* located) {
   const auto find = [&](const wire::Group& group, size_t first, std::span<uint16_t> writers,
                         bool is_prefix) {
@@ -107,8 +107,8 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   if (!message.groups.empty()) find_writers(master, &message, &located);
   find_runs(master, message, &located);
   if (message.counted) {
-    // Skip the hit statistics while the index is incomplete, because clients then query the nodes
-    // directly.
+    // While the master's index is incomplete, clients repeat their lookups at the nodes. Leave
+    // those lookups out of the master's hit statistics.
     if (located.settled || master.has_all_reports())
       located.hits = count_hit_stats(master, message, located, space, now);
     if (is_planned && message.head.size() + prompt.keys.size() <= kBatchBlocksMax) {
@@ -124,9 +124,8 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   const bool changed = located.map_version != message.map_version;
   if (changed || message.wants_states) {
     std::vector<MemberStatus> members = master.members(now);
-    // Clients older than wire version 4 remove a block only from the nodes in this list. They must
-    // see offline nodes too, or they would report success while an offline node still has the
-    // block. Newer clients leave offline nodes to the master.
+    // Hide offline nodes from clients of wire version 4 or later. An older client needs the full
+    // list, because it must contact every node itself to remove a block.
     if (version >= 4) std::erase_if(members, std::mem_fn(&MemberStatus::absent));
     if (changed) located.nodes = nodes_of(members);
     located.states = states_of(members);
@@ -301,8 +300,8 @@ class MasterService final : public Service {
     };
     return outcome;
   }
-  // Clears the namespace by raising its version. If the master has a state store, the request goes
-  // to the Python code, which persists the new version before it replies.
+  // Clears the namespace by raising its version. If the master has a state store, it persists the
+  // new version before it replies.
   Outcome clear(uint32_t least) {
     if (!master_->leadership.has_state()) {
       const auto version = master_->namespaces.clear(digest_, least);
@@ -320,7 +319,7 @@ class MasterService final : public Service {
 
   const std::shared_ptr<Master> master_;
   const std::string digest_;  // The digest identifies the client's namespace.
-  const std::string tenant_;  // This tenant comes from the client's token.
+  const std::string tenant_;  // The client authenticated as this tenant.
   const std::string owner_;   // This tenant owns the client's namespace.
   const Tenancy::Handle namespace_use_;
   const std::shared_ptr<HitStats::Space> space_;

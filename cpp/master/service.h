@@ -1,5 +1,5 @@
-// The master's Service handles its wire requests (docs/wire.md): block lookups, membership queries
-// and the nodes' reports. It does no I/O, since the Server owns the sockets.
+// This Service handles requests to the master: block lookups, membership queries and reports from
+// nodes (docs/wire.md). It does no I/O, since the Server owns the sockets.
 #pragma once
 
 #include "master/master.h"

@@ -14,12 +14,11 @@ namespace kvstore {
 
 struct ShardReplica {
   static constexpr uint32_t kNoIncarnation = UINT32_MAX;
-  // `incarnation` identifies the node that holds the replica. The node gets a new id whenever it
+  // `incarnation` is the id of the node that holds the replica. This id changes whenever the node
   // resends its block list (see index.h).
   uint32_t incarnation = kNoIncarnation;
   uint8_t rank = 0, world_size = 0;
-  // on_disk is not a bool, because ShardList may reuse this memory for other data, and a bool must
-  // hold only 0 or 1.
+  // ShardList may reuse this byte for values other than 0 and 1, so it cannot be a bool.
   uint8_t on_disk = 0;
   uint8_t unused = 0;
   bool is_of(Shard shard) const { return rank == shard.rank && world_size == shard.world_size; }
@@ -47,7 +46,7 @@ class ShardList {
   std::span<const ShardReplica> all() const { return const_cast<ShardList*>(this)->all(); }
   size_t heap_bytes() const { return has_heap() ? heap().capacity * sizeof(ShardReplica) : 0; }
 
-  // Appends a replica. Replicas beyond 65,535 are ignored, since the others suffice for a hit.
+  // Appends a replica. Does nothing if the list already has 65,535, which is plenty for a hit.
   void add(ShardReplica replica) {
     const std::span<ShardReplica> before = all();
     if (!has_heap() && before.size() < own_.size()) {
@@ -76,8 +75,7 @@ class ShardList {
   }
 
  private:
-  // This sentinel marks a list that has moved to the heap. It is stored in the second inline
-  // replica's `incarnation` field.
+  // When the list moves to the heap, own_[1].incarnation is set to this marker.
   static constexpr uint32_t kOnHeap = UINT32_MAX - 1;
   struct Heap {
     ShardReplica* replicas;

@@ -40,8 +40,8 @@ std::vector<std::string> Tenancy::end_idle(
     space.idle_since = now;
     ended.push_back(digest);
   }
-  // Releasing mutex_ is safe here. The caller holds Members::lock(), so no new client or node
-  // report can start using these namespaces.
+  // Releasing mutex_ is safe here. The caller still holds Members::lock(), so nobody can start
+  // using these namespaces.
   lock.unlock();
   std::erase_if(ended, may_be_held);
   lock.lock();

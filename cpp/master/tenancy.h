@@ -36,11 +36,11 @@ class Tenancy {
   void set_counted(Member& member, bool counted);
 
   void set_quotas(std::vector<wire::Quota> quotas);
-  // Returns the quotas with each tenant's current usage, or nullopt before set_quotas().
+  // Returns each tenant's quota and current usage, or nullopt if set_quotas() has not been called.
   std::optional<std::vector<wire::Quota>> quotas() const;
   uint64_t capacity_bytes() const;  // Returns the total DRAM capacity of the responsive nodes.
 
-  // Returns each namespace's usage. The read and put totals include nodes that have since left.
+  // Returns each namespace's usage. When a node leaves, its reads and puts stay in the totals.
   std::vector<wire::NamespaceUsage> list() const;
 
  private:

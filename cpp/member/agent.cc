@@ -11,7 +11,7 @@ bool Agent::prepare_stop(Nanos now) {
   // The drain has copied these blocks to other nodes. Delete them here, so that a restart does not
   // bring back duplicates.
   blocks.replicas.remove_moved(node.replication().take_moved());
-  // A drained node may still come back with blocks, for example from a disk that is offline now.
+  // The drain may have left some blocks behind, for example on an offline disk.
   return node.is_restoring() || tier->usage().devices_off > 0 ||
          !blocks.replicas.candidates(Replicas::Scope::kAll, now).empty() ||
          !tier->wait_durable(now + kJournalTimeout);

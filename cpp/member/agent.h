@@ -27,8 +27,8 @@ struct AgentOptions {
   double hot_fraction = 0;  // Replicas of hot blocks may fill this fraction of the pool.
   std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
   LogEvent log{};
-  // This callback wakes the requests, such as puts, that wait for the masters to acknowledge a
-  // report.
+  // A request such as a put may wait until the masters acknowledge the node's report. This callback
+  // wakes those requests.
   std::function<void()> on_reported{};
   std::string release{};
   // disks_full is the number of SSD folders whose file system is full. The caller keeps it up to
@@ -69,7 +69,7 @@ class Agent {
     return node.replication().draining() ? "draining" : "";
   }
   // Prepares the node for shutdown. Returns true if the node may still have blocks after a restart.
-  // REQUIRES: no server uses the node.
+  // REQUIRES: the node has stopped serving requests.
   bool prepare_stop(Nanos now);
 
   const AgentOptions options;

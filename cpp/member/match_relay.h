@@ -1,7 +1,7 @@
-// Masters do not connect to each other, so a node's MatchRelay carries data between them. Each
-// master's hit statistics go to all the others (master/other_masters.h). Prompts that clients
-// looked up at a standby master go to the leader, which uses them to plan evictions
-// (master/eviction_planner.h).
+// Masters do not connect to each other, so a node's MatchRelay carries data between them:
+//   - Each master sends its hit statistics to the others (master/other_masters.h).
+//   - Standby masters send their clients' prompts to the leader, which plans evictions
+//     (master/eviction_planner.h).
 //
 // All methods are thread-safe. A master is identified by an index below kMastersMax.
 #pragma once

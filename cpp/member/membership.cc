@@ -26,8 +26,8 @@ class Membership::MasterLink {
   MasterLink& operator=(const MasterLink&) = delete;
 
   const std::string& name() const { return name_; }
-  // Asks the thread to stop, without waiting. If `stays` has a value, a final report tells the
-  // master whether the node remains in the cluster. Repeated calls do nothing.
+  // Asks the thread to stop, and returns at once. `stays` tells the master whether the node remains
+  // in the cluster. Pass nullopt to tell the master nothing.
   void end(std::optional<bool> stays) {
     if (stopping_.exchange(true)) return;
     stays_ = stays;

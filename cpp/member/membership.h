@@ -33,8 +33,8 @@ class Membership {
 
   const char* why_unready() { return agent_.why_unready(); }
   std::vector<size_t> outdated_disks() const { return agent_.restoration.outdated_disks(); }
-  // Drains the node, and waits until the drain ends or `deadline` passes. Other nodes copy the DRAM
-  // blocks that would have too few replicas once this node is gone.
+  // Drains the node: its DRAM blocks are copied to other nodes, unless they already have enough
+  // replicas there. Waits until the drain ends or `deadline` passes.
   wire::DrainProgress drain(Nanos deadline);
 
  private:
@@ -51,7 +51,7 @@ class Membership {
   const Options options_;
   Agent agent_;
   std::atomic<bool> ending_{false};
-  // While the threads run, only the follow_names() thread uses links_.
+  // links_ needs no lock. Between startup and shutdown, only the follow_names() thread uses it.
   std::array<std::unique_ptr<MasterLink>, kMastersMax> links_;
   bool warned_too_many_ = false;
   std::mutex mutex_;

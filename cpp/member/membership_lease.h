@@ -2,9 +2,8 @@
 // from the masters renew the lease. Once the lease expires, clients may overwrite blocks without
 // telling this node (values/upsert_counter.h).
 //
-// Normally, a reply from any one master renews the lease. But a master that is cut off from etcd
-// may not know that the node was removed from the cluster. So when no master can reach etcd, a
-// renewal needs replies from all of them.
+// One master's reply is enough if that master can reach etcd. Otherwise, all masters must reply,
+// because any of them may have removed the node without the others knowing.
 //
 // All methods are thread-safe.
 #pragma once
@@ -20,8 +19,7 @@ namespace kvstore {
 
 class MembershipLease {
  public:
-  // Adds a master to those that are expected to renew the lease. `master` is the index of the
-  // node's connection to that master.
+  // Starts expecting lease renewals from a master. `master` is the index of its connection.
   void expect(Node& node, size_t master) {
     const std::lock_guard lock(mutex_);
     by_master_.try_emplace(master, 0);

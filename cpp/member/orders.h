@@ -1,12 +1,10 @@
-// Orders is the node's side of replication, which the leading master directs. It tells the leader
-// which blocks the node holds and which were accessed. It also queues the leader's requests to copy
-// blocks from other nodes.
+// The leading master directs replication, and Orders does the node's part. Orders tells the leader
+// about the node's blocks and their use. It also queues the block copies that the leader requests.
 //
-// The node uses election terms to recognize a master that is no longer the leader:
+// The node uses election terms to detect that the leader has changed:
 //   1. The node obeys master A, which was elected in term 4.
 //   2. Master B replies with term 5, so the node cancels all work for A.
-//   3. A still claims to lead. The node ignores A's instructions, except for block copies that a
-//      client asked for.
+//   3. The node now treats A as a standby, even if A still claims to lead.
 //
 // All methods are thread-safe. A `master` argument is the index of the node's connection to that
 // master, and is below kMastersMax. The class uses no clock or socket: callers pass `now`.
@@ -34,8 +32,8 @@ class Orders {
 
   // Returns the replication part of the next report. Standby masters get only some of its fields.
   wire::CopyDelta delta(size_t master, Nanos now);
-  // Handles a master's reply to the node's report. Returns true if the node now has blocks to copy
-  // or to list. If the node was draining when it sent the report, `drain` is the id of that drain.
+  // Handles a master's reply to a report, and returns true if the node has new work to do. `drain`
+  // is the node's drain id at the time of the report.
   bool on_reply(size_t master, const Address& address, wire::Reported reported, uint16_t version,
                 uint32_t drain, Nanos now);
   bool follows(size_t master) const;  // Returns true if the node regards `master` as the leader.
@@ -51,8 +49,8 @@ class Orders {
   // that list, which is slow on a large node.
   void list_blocks(Nanos now);
 
-  // Returns the drain's progress, and whether shutdown should keep waiting for the drain. A drain
-  // stalls without a leading master. In that case, shutdown waits only long enough for an election.
+  // Returns the drain's progress, and whether it is worth waiting longer. A drain needs a leading
+  // master, so the wait ends if none is elected in time.
   std::pair<wire::DrainProgress, bool> drain_progress(Nanos now) const;
 
  private:
@@ -70,8 +68,8 @@ class Orders {
   std::array<uint64_t, kMastersMax> terms_{};
   std::optional<size_t> leader_;
   uint64_t term_ = 0, refused_term_ = 0;
-  // num_leaders_ counts the changes of leader. Two leaders may give their requests the same id, so
-  // list_blocks() checks this counter to discard work done for an earlier leader.
+  // list_blocks() uses this counter to detect that the leader changed while it was working. Request
+  // ids would not show that, because two leaders may use the same id.
   uint64_t num_leaders_ = 0;
   Nanos replied_at_ = 0;  // replied_at_ is the time of the leader's last reply.
   // instructions_ holds the leader's latest instructions, except for the copy orders.

@@ -41,7 +41,7 @@ uint64_t Pulls::hot_room_bytes() const {
 
 void Pulls::finish(const Pull& pull) {
   node_.report_rounds().wake();
-  // Only the leading master expects a result. A copy that another master asked for has id 0.
+  // An id of 0 means that a standby master requested the copy. Only the leader expects a result.
   if (pull.order.id == 0) return;
   if (!done_.emplace_back(pull.done).failed) done_.back().arrived.clear();
 }
@@ -58,9 +58,8 @@ std::optional<Pulls::Pull> Pulls::next(Nanos now) {
     Pull pull = std::move(queue_.front());
     queue_.pop_front();
     std::vector<BlockKey>& keys = pull.order.keys;
-    // After a burst of remove requests, the node cannot remember every removed key. It then refuses
-    // copies for a while, because a copy might bring a removed block back. Report a failure, so
-    // that the master retries later.
+    // The node remembers removed keys, so that a copy cannot bring them back. If there are too many
+    // to remember, it refuses copies for a while. The master then retries later.
     if (std::erase_if(keys, [&](const BlockKey& key) { return replicas.refuses(key, now); }) > 0)
       pull.done.failed = true;
     std::erase_if(keys, [&](const BlockKey& key) { return replicas.holds_in_memory(key); });
@@ -97,8 +96,8 @@ bool Pulls::is_sound(const Pull& pull, const wire::Pulled& pulled, uint64_t payl
   return bytes == payload_bytes;
 }
 
-// Reserves space for a copied block. If the pool is full and the block is too old to displace
-// another, the block is skipped without an error.
+// Reserves space for an incoming block. If that would destroy newer blocks, the incoming block is
+// skipped without an error.
 Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos now) {
   if (block.length > pull.room_bytes ||
       shape_bytes(shape_of(block.length)) > node_.segment().bytes())
@@ -111,8 +110,8 @@ Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos n
     pull.room_bytes -= block.length;
     return {std::move(taken)};
   }
-  // The block does not fit. Skip it if no space is about to become free. Call room_comes() again,
-  // because reserve() may have just started moving blocks to the SSD.
+  // Check room_comes() again before skipping the block. reserve() may have just started to free
+  // space by moving blocks to the SSD.
   if (!later && !room_comes()) return {};
   if (now <= pull.asked_at + timing.copies.pull_room) return {std::nullopt, true};
   pull.lost_blocks = true;
@@ -129,9 +128,8 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   }
   const bool hot = pull.order.reason == wire::CopyReason::kHot;
   const Status status = replicas.commit(block, slot, hot, pull.asked_at);
-  // kMiss means that the node refused the copy, because a client recently removed this block.
-  // Report a failure, so that the master retries later. A drain cannot wait that long, so it skips
-  // the block instead.
+  // The commit fails with kMiss if a client recently removed this block. Ask the master to retry
+  // later, except during a drain, which cannot wait.
   pull.lost_blocks |= status == Status::kMiss && pull.order.reason != wire::CopyReason::kDrain;
   if (status != Status::kOk) return;
   ++pull.done.copied;

@@ -25,8 +25,8 @@ class Pulls {
   // Cancels all queued copies and discards the unreported results. Call it when the leading master
   // changes.
   void forget();
-  // Returns the results of the finished copies, to be sent to the master. The copied blocks are
-  // already committed, so they will appear in the node's next report.
+  // Returns the results of the finished copies, which the caller sends to the master. The node's
+  // next report will include the copied blocks.
   std::vector<wire::OrderDone> take_done();
   uint64_t hot_room_bytes() const;
 
@@ -45,7 +45,8 @@ class Pulls {
     bool lost_blocks = false;
     bool has_other_paths() const { return order.paths.size() > 1; }
   };
-  Nanos due() const;  // Returns when the next pull may start, or kNever if none is queued.
+  // Returns the earliest start time of the next pull, or kNever if the queue is empty.
+  Nanos due() const;
   std::optional<Pull> next(Nanos now);
   static bool is_sound(const Pull& pull, const wire::Pulled& pulled, uint64_t payload_bytes);
   struct Slot {
@@ -66,13 +67,12 @@ class Pulls {
   // mutex_ guards the fields below.
   std::deque<Pull> queue_;
   std::vector<wire::OrderDone> done_;
-  // forget() increments generation_ when it cancels all copies. A copy that was already running has
-  // the old value, so end() ignores its result.
+  // forget() increments generation_, so that end() can recognize a cancelled copy and ignore it.
   uint64_t generation_ = 0;
-  // The node to copy from may have several addresses. path_turn_ selects one of them, and moves on
-  // to the next after a network failure.
+  // If the source node has several addresses, path_turn_ selects one. It is incremented after a
+  // network failure.
   size_t path_turn_ = random_id().low >> 1;
-  Nanos paused_until_ = 0;  // No copy starts before this time, which enforces the rate limit.
+  Nanos paused_until_ = 0;  // The rate limit delays the next copy until this time.
 };
 
 }  // namespace kvstore

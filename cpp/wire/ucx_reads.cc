@@ -18,8 +18,8 @@ constexpr size_t kInFlightMax = 256;
 // A connection has at most this many RDMA reads in flight. The 256-entry send queue must never fill
 // up, because UCX needs a free entry to cancel reads.
 constexpr size_t kPostedMax = 128;
-// Each non-RDMA connection needs its own UCX worker, so idle connections are closed once there are
-// more workers than this.
+// Each non-RDMA connection has its own UCX worker. If the number of workers exceeds this limit,
+// idle connections are closed.
 constexpr size_t kWorkersMax = 256;
 // A connection caches at most this many RDMA remote keys. Each memory region that the peer has
 // registered has its own key.
@@ -103,8 +103,8 @@ bool Fabric::open_endpoint(UcxConnection& connection) {
   connection.endpoint = endpoint;
   connection.lanes = lanes_in(printed_by([&](FILE* to) { library_.print_endpoint(endpoint, to); }),
                               &connection.reads);
-  // Tests set KVSTORE_UCX_READS to exercise the one-sided code path without an RDMA NIC.
-  // NOLINTNEXTLINE(concurrency-mt-unsafe): it is set before the first connection, if at all
+  // Tests set KVSTORE_UCX_READS to force one-sided reads without an RDMA NIC.
+  // NOLINTNEXTLINE(concurrency-mt-unsafe): Tests set the variable before they connect.
   connection.reads |= getenv("KVSTORE_UCX_READS") != nullptr;
   return true;
 }
@@ -359,8 +359,8 @@ size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
 struct Fabric::Answer {
   struct Header {
     uint32_t question;
-    // A read request lists several byte ranges, and each gets its own reply. `range` is the index
-    // into that list. The special value kInFlightMax means "refused: the memory is not registered".
+    // Each reply carries one of the requested byte ranges, and `range` is its index. If the memory
+    // is not registered, the peer sends kInFlightMax as an error code.
     uint32_t range;
   };
   Fabric& fabric;

@@ -1,9 +1,9 @@
 // The wire headers define the messages between clients, nodes and masters (docs/wire.md). Messages
 // are plain values. Nothing here touches a socket, and decoding depends only on its input.
 //
-// A frame is a fixed header, a body of fields, and a payload of raw block bytes, whose length is in
-// the header. Numbers are little-endian. Every list and string has a maximum length. A message that
-// exceeds one, is truncated or has trailing bytes is invalid.
+// A frame has a fixed header, a body of fields, and a payload of raw block bytes. The header gives
+// the payload's length. Numbers are little-endian. The decoder rejects truncated messages, trailing
+// bytes, and lists or strings that are too long.
 //
 // A new wire version may only add message types and append fields. For example, a message's
 // fields3() method lists the fields that version 3 appended.
@@ -171,8 +171,8 @@ struct Hello {
   // If true, the client asks for shared-memory access, which needs a unix socket.
   bool wants_memory = false;
   Nonce nonce{};
-  // Zero requests a new session. A client passes an existing session's id to add a data connection,
-  // or to resume the session after reconnecting.
+  // The client sends zero to start a new session. It sends an existing session's id to reconnect or
+  // to add a data connection.
   Id session;
   // `epoch` is the random id that the node picked at startup, or zero if the client has not seen it
   // yet.
@@ -181,8 +181,8 @@ struct Hello {
   // so on). Its SHA-256 identifies the namespace.
   std::string record;
   uint64_t part_bytes = 0;
-  // `digest` is the hash that identifies the namespace. The server normally computes it. If the
-  // hash includes a secret salt, the client computes it instead, so that the salt is never sent.
+  // A namespace may have a secret salt, which the client never sends. In that case, the client
+  // computes the namespace's hash itself and sends it in `digest`.
   std::string digest{};
   // A client that authenticates with a tenant's token names the tenant here.
   std::string tenant{};
@@ -199,8 +199,8 @@ struct Challenge {
   Nonce nonce{};
   Digest proof{};
   uint64_t epoch = 0;
-  // A server may accept several tokens, as during a token rotation. It sends a proof for each
-  // additional one here (since wire version 2).
+  // A server may accept several tokens, for example during a rotation. `proof` covers the first
+  // token, and `other_proofs` covers the rest (since wire version 2).
   std::vector<Digest> other_proofs{};
   void fields(auto& c) {
     c(version)(nonce)(proof)(epoch);
@@ -222,8 +222,8 @@ struct Welcome {
   uint32_t namespace_version = 0;
   uint64_t lease_ns = 0;
   uint64_t pool_bytes = 0;
-  // `header_bytes` is the size of the shared memory that holds block metadata, or zero without
-  // shared memory.
+  // `header_bytes` is the size of the block metadata in shared memory. It is zero if the session
+  // does not use shared memory.
   uint64_t header_bytes = 0;
   uint64_t view_bytes_max = 0;
   bool taken_over = false;

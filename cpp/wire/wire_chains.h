@@ -51,9 +51,8 @@ struct Group {
   // `step` is this KV group's block size, as a multiple of the base block size. For example, with a
   // step of 4 the group uses every fourth key of the prompt.
   uint32_t step = 1;
-  // The server first finds the cached prefix in groups[0]. A later group with a sliding window
-  // needs only the end of that prefix, so the server checks just the last `reach` keys. Zero means
-  // no limit.
+  // A sliding-window group needs only the end of the prefix that matched in groups[0]. The server
+  // checks the last `reach` keys of that prefix, or all of them if `reach` is zero.
   uint32_t reach = 0;
   // The server looks for blocks stored at each of these tensor-parallel sizes, in order.
   std::vector<uint16_t> sizes{};
@@ -65,8 +64,8 @@ struct Group {
 // `Writers` is the lookup result for one KV group. For each block, it gives the TP size of the
 // engine that stored the block, or zero for a miss.
 struct Writers {
-  // A block counts as a hit only if every TP rank has stored its share. If the block is stored at
-  // several TP sizes, the server returns the size that the request lists first.
+  // A TP size matches only if all its ranks have stored the block. The server tries the requested
+  // sizes in order, and returns the first match.
   std::vector<uint16_t> sizes;
   void fields(auto& c) { c.list(sizes, kBatchBlocksMax); }
 };

@@ -72,9 +72,8 @@ struct Locate {
   bool wants_states = false;
   void fields2(auto& c) { c(wants_states); }
   std::vector<uint32_t> slow{};  // The caller avoids these nodes because they are slow.
-  // Both fields are only for the hit statistics. `block_tokens` is the number of tokens per block.
-  // `held_max` caps the number of hits. For example, if another TP rank has stored only 5 of the
-  // prompt's blocks, at most 5 count as hits.
+  // These two fields affect only the hit statistics. `block_tokens` is the block size in tokens.
+  // `held_max` caps the hit count, because another TP rank may have cached fewer blocks.
   uint32_t block_tokens = 0, held_max = UINT32_MAX;
   // A prefix match may skip the start of a prompt, but the master's eviction policy needs to see
   // the whole prompt. The client therefore sends the skipped keys in `head`.
@@ -87,8 +86,8 @@ struct Locate {
   // of them.
   std::vector<Group> groups{};
   bool gaps = false;
-  // `rank` is the client's TP rank. A prefix match checks the blocks of all ranks, but returns
-  // locations only for this rank's blocks in groups[0].
+  // `rank` is the client's TP rank. The reply gives block locations only for this rank, and only
+  // for the first KV group.
   uint16_t rank = 0;
   // `without` lists the nodes that the client cannot reach. The master ignores their blocks when it
   // looks up the KV groups.
@@ -131,11 +130,11 @@ struct Located {
   // `member_records` is a hash of the cluster's node list. Masters with the same list send the same
   // hash.
   uint64_t member_records = 0;
-  // If true, some nodes are down but may return with their blocks. A client that removes a block
-  // must ask the master to tell those nodes later.
+  // If true, some offline nodes may still hold blocks. Clients must then also send their remove
+  // requests to the master, which saves them for those nodes.
   bool any_forgotten = false;
-  // If true, the master loaded its node list from persistent storage, so no node is missing from
-  // the list. The flag stays false while any node is older than wire version 4.
+  // If true, the node list comes from persistent storage and is complete. This requires wire
+  // version 4 or later on every node.
   bool durable = false;
   // The master fills in `complete_in`, `forgotten` and `quiet` only if the client asks for them
   // with Locate::wants_membership.
@@ -146,8 +145,8 @@ struct Located {
   // `forgotten` holds the ids (epochs) of offline nodes. They are no longer in the node list, but
   // they may come back with blocks of the client's namespace.
   std::vector<uint64_t> forgotten{};
-  // If true, all nodes are healthy, none has an SSD, and no block is waiting to move between nodes.
-  // The client may then assume that the master's index lists every stored block.
+  // If true, the master's index lists every stored block. The master promises this only if all
+  // nodes are healthy, none has an SSD, and no copies between nodes are pending.
   bool quiet = false;
   // For each requested KV group, `writers` says which blocks are cached, and at which TP size. It
   // is empty while the master is still building its index.
@@ -186,8 +185,8 @@ struct NodesAre {
   // These nodes are restarting with their DRAM pool preserved, and the master still expects them
   // back.
   std::vector<uint32_t> restarting{};
-  // `map_version` is the version of the node list. Its lowest bit is a flag: 0 means that the list
-  // may be incomplete, for example because the master has just started.
+  // `map_version` is the version of the node list. An even number means that the list may be
+  // incomplete, for example because the master has just started.
   uint64_t map_version = 1;
   void fields3(auto& c) {
     c.list(slow, kNodesMax).list(restarting, kNodesMax);
@@ -235,8 +234,8 @@ struct Deferred {
 };
 // A `Missed` entry tells a rejoining node which blocks were removed while it was down.
 struct Missed {
-  // The master can send one of these words in place of a namespace's id (since wire version 5).
-  // kEverything tells the node to drop all its blocks. kDisks tells it to drop only those on SSD.
+  // These are special values for `digest` (since wire version 5). kEverything tells the node to
+  // drop all its blocks. kDisks tells it to drop only those on SSD.
   static constexpr const char *kEverything = "everything", *kDisks = "disks";
   uint64_t name = 0;
   std::string digest;  // The digest identifies the namespace.
@@ -256,13 +255,13 @@ struct Join {
   ClusterNode self;
   void fields(auto& c) { c(self); }
   void fields3(auto& c) { self.fields3(c); }
-  // These ids identify the storage that survives a restart of the node: its disks, and its DRAM
-  // pool if that is preserved.
+  // `storage` holds the ids of the node's disks. If the DRAM pool survives restarts, its id is
+  // included too.
   std::vector<uint64_t> storage{};
   void fields4(auto& c) { c.list(storage, kStorageIdsMax); }
   std::vector<DiskHistory> disks{};
-  // A rejoining node sends the cluster's id here, to say "I was in this cluster before". If the
-  // masters have forgotten the node by then, they make it drop its blocks, which may be stale.
+  // A node that rejoins after a long absence sends the cluster's id here. This warns the master
+  // that the node's blocks may be stale.
   uint64_t membership_id = 0;
   std::string release{};  // The node runs this kvstore release, such as "0.5.0".
   void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(membership_id)(release, 64); }
@@ -324,8 +323,8 @@ struct Report {
   std::vector<StripeReport> stripes;
   // `namespaces` lists the namespaces that are new or have a new version.
   std::vector<NamespaceVersion> namespaces;
-  // The master numbers its changes to namespace versions. `updates_seen` is the last change that
-  // this node has received, so the master sends only later ones.
+  // Each change to a namespace's version has a sequence number. `updates_seen` is the last number
+  // that the node has received. The master replies with the later changes.
   uint64_t updates_seen = 0;
   void fields(auto& c) {
     c(node)(counts)(leaves).list(stripes, kStripes * 1024, 14);
@@ -347,8 +346,8 @@ struct Report {
   Restart restart{};
   std::vector<EvictionRecord> eviction_records{};
   uint8_t policy = 0;
-  // The master needs the node's DRAM capacity (`planned_bytes`) and mean block size to plan its
-  // evictions. Both are zero if the node is draining or does not use the adaptive eviction policy.
+  // The adaptive eviction policy needs the node's DRAM capacity and mean block size. A node sends
+  // zeros if it is draining or uses another policy.
   uint64_t planned_bytes = 0, block_bytes = 0;
   // The leading master plans evictions, so it must see every prompt that clients look up. Some
   // lookups go to standby masters. The node forwards those prompts to the leader in this field.
@@ -365,8 +364,8 @@ struct Report {
   std::vector<uint64_t> applied{};
   // If true, the node currently evicts the blocks that the master's adaptive policy chooses.
   bool follows_plan = false;
-  // `gain_ppm` is the adaptive eviction policy's hit ratio minus LRU's, in parts per million. The
-  // node repeats the value that it last received from the leading master.
+  // `gain_ppm` is how much adaptive eviction improves the hit ratio over LRU, in parts per million.
+  // The value comes from the leading master.
   int64_t gain_ppm = 0;
   void fields4(auto& c) {
     c.list(applied, kMissedMax)(follows_plan)(gain_ppm);
@@ -378,9 +377,8 @@ struct Report {
   // recognise an old snapshot of a disk.
   std::vector<DiskHistory> disks{};
   bool stops = false;  // If true, the node has stopped serving, and this is its last report.
-  // If the node's SSD journal falls behind, deleted blocks could reappear after a restart. The node
-  // then asks the master: "if I restart, make me wipe my disks". `stale_mark` is the id of that
-  // request, or zero for none (node/stale_mark.h).
+  // If a node's SSD journal falls behind, a restart could bring back deleted blocks. The node then
+  // sends a nonzero id here, which means "wipe my disks if I restart" (node/stale_mark.h).
   uint64_t stale_mark = 0;
   // `disks_full` is the number of SSD cache directories whose file system is full.
   uint32_t disks_full = 0;
@@ -399,8 +397,7 @@ struct Reported {
   CopyInstructions copies{};
   uint64_t term = 0;  // `term` is the latest leader election term that this master has seen.
   bool leads = true;  // If true, this master is the leader in `term`.
-  // Clearing a namespace raises its version number. If this flag is true, the master's version
-  // numbers are up to date, so it knows about every clear.
+  // If true, the master knows the current version of every namespace.
   bool knows_versions = true;
   bool has_quotas = false;  // If true, the `quotas` field is filled in.
   std::vector<Quota> quotas{};
@@ -437,11 +434,10 @@ struct Reported {
     copies.fields4(c);
     matches.fields4(c);
   }
-  // `membership_id` is the cluster's random id. The master sends zero until it has saved this node
-  // in the persistent node list.
+  // `membership_id` is the cluster's random id. It is zero until the master has persisted this
+  // node's membership.
   uint64_t membership_id = 0;
-  // A node with a slow SSD journal asks the master: "if I restart, make me wipe my disks". Once the
-  // master has persisted that request, it sends the request's id back here.
+  // Once the master has persisted the node's Report::stale_mark, it echoes the value here.
   uint64_t stale_mark = 0;
   void fields5(auto& c) {
     c(membership_id)(stale_mark);

@@ -99,7 +99,7 @@ class Coder {
     }
     return *this;
   }
-  // Encodes or decodes an enum. The decoder rejects a value of `end` or more.
+  // Encodes or decodes an enum. A decoded value must be less than `end`.
   template <class T>
     requires std::is_enum_v<T>
   Coder& operator()(T& value, std::underlying_type_t<T> end) {
@@ -145,7 +145,7 @@ class Coder {
     }
     return *this;
   }
-  // Checksums are copied in bulk, because a long prompt has a million of them.
+  // A long prompt can have a million checksums, so they are copied in bulk.
   Coder& operator()(Checksums& numbers, uint32_t most) {
     if (count(numbers, sizeof(uint32_t), most))
       raw(numbers.data(), numbers.size() * sizeof(uint32_t));
