@@ -19,17 +19,17 @@ MASTER_BYTES: Final = 512 << 20
 RDMA_NIC_BYTES: Final = 64 << 20
 RDMA_PEER_BYTES: Final = 1 << 20  # Each RDMA peer costs RDMA_PEER_BYTES of host memory per NIC.
 
-# DRAM_SHARD_BYTES is the metadata that a node keeps for one TP rank's block in DRAM.
+# For each block in DRAM, a node keeps this much metadata per TP rank.
 DRAM_SHARD_BYTES: Final = 300
 # During a warm restart, a node needs an extra MANIFEST_SHARD_BYTES per block and TP rank.
 MANIFEST_SHARD_BYTES: Final = 100
-# A node needs DRAM to index each TP rank's block on SSD: 200 bytes, plus a margin for malloc.
+# For each block on SSD, a node uses this much DRAM per TP rank: 200 bytes plus a margin for malloc.
 SSD_SHARD_BYTES: Final = 270
 CHECKSUM_BYTES: Final = 4
 
 # INDEX_BLOCK_BYTES is the memory that one block takes in the master's index.
 INDEX_BLOCK_BYTES: Final = 112
-# The master allocates a list for a block with 3 or more locations. LIST_BYTES is its overhead.
+# If a block has 3 or more locations, the master keeps them in a list, which has this overhead.
 LIST_BYTES: Final = 16
 LISTED_SHARD_BYTES: Final = 8
 # The adaptive eviction policy needs PLAN_BLOCK_BYTES per block, on a master or a standalone node.

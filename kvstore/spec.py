@@ -221,7 +221,7 @@ class BlockSpec:
         for number, name in enumerate(_RECORD_FIELDS, 1):
             value = getattr(self, name)
             if name == "block_bytes" and not self.opaque:
-                # Omit block_bytes, because it varies with the TP size and the namespace must not.
+                # Omit block_bytes, so that the namespace is the same at every TP size.
                 value = b""
             elif value is None:
                 value = b"any"

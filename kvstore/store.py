@@ -157,7 +157,7 @@ def connect(
     remote = Remote(address, spec, options)
     store = Store(spec, remote.native, options, address, remote=remote)
     if why := store.transport_reason:
-        # A node on this host should be reachable by shared memory, so warn about a fallback.
+        # Warn if the node is on this host, because shared memory should have worked.
         log = _log.warning if transport == "auto" and address.startswith(_NEAR) else _log.info
         log("%s: transport %s: %s", address, store.transport, why)
     return store
@@ -211,8 +211,9 @@ class Store:
         return Store(spec, native, self.options, self._place, self._journal)
 
     def close(self) -> None:
-        """Stops this client's transfers, and releases its leases and the space reserved for its
-        puts. Zero-copy views of blocks stay valid until they are dropped.
+        """Stops this client's transfers, and releases its leases and reserved space.
+
+        Zero-copy views of blocks stay valid until they are dropped.
         """
         self._close()
         log_notices()
@@ -242,8 +243,9 @@ class Store:
         return resolve_keys(self.spec, keys)
 
     def _stored(self, keys: KeysLike) -> npt.NDArray[np.uint8]:
-        """Returns the keys under which the blocks are actually stored. Normally each TP rank has
-        its own keys. Ranks with the same KV head may instead store one copy under a common key.
+        """Returns the keys under which the blocks are stored.
+
+        These may differ from `keys` when several TP ranks share one copy of a KV head.
         """
         array = self._resolve(keys)[0]
         return array if self._shared is None else self._shared.stored(array)
@@ -251,8 +253,9 @@ class Store:
     def _matched(
         self, keys: KeysLike, skip_blocks: int, ranks: int
     ) -> tuple[npt.NDArray[np.uint8], int, int]:
-        """Validates the arguments of a prefix lookup, and returns (keys, skip_blocks, ranks) for
-        the C++ core. Keys beyond the first BATCH_BLOCKS_MAX are dropped.
+        """Validates the arguments of a prefix lookup, and converts them for the C++ core.
+
+        At most BATCH_BLOCKS_MAX keys are kept.
         """
         array, most = self._resolve(keys)[0], _core.BATCH_BLOCKS_MAX
         skip_blocks = min(check_skip(skip_blocks, len(array)), most)
@@ -355,12 +358,11 @@ class Store:
     def _name_prompt(
         self, keys: KeysLike, skip: int = 0, *, saved: bool = False, needs_tail: bool = False
     ) -> None:
-        """Tells the adaptive eviction policy which blocks make up a prompt, since some engines look
-        up only part of it. The call does not block.
+        """Reports a whole prompt to the adaptive eviction policy, without blocking. Some engines
+        need this because they look up only part of a prompt.
 
-        saved: the blocks after the first `skip` extend an earlier prompt, for example with
-            generated tokens.
-        needs_tail: a hit needs the prompt's last blocks, as with sliding-window attention.
+        saved: True if `keys[skip:]` extends an earlier prompt, as generated tokens do.
+        needs_tail: True if a hit needs the prompt's last blocks, as with a sliding window.
         """
         array = self._resolve(keys)[0][: _core.BATCH_BLOCKS_MAX]
         self._native.name_prompt(
@@ -383,8 +385,9 @@ class Store:
         return replace(why, other_namespaces=other_namespaces(self.spec, self.demand()))
 
     def redeem(self, ticket: bytes) -> Hit | None:
-        """Leases the same blocks that another client has leased. That client gets `ticket`, the id
-        of its lease, from `Hit.ticket`. Returns None if the original lease has ended.
+        """Takes another client's `Hit.ticket`, and leases the same blocks for this client.
+
+        Returns None if the other client's lease has ended.
         """
         if not isinstance(ticket, bytes):
             raise InvalidArgument(f"a ticket is 16 bytes, not {type(ticket).__name__}")
@@ -510,13 +513,13 @@ class Store:
     def register_groups(
         self, layers: Mapping[int, Any], *, beside: GroupCache | None = None
     ) -> GroupCache:
-        """Registers an engine's paged KV cache in which several KV groups share one pool of pages.
+        """Registers a paged KV cache whose pages are shared by several KV groups.
 
         layers: maps each KV group's number to its layers, in the form that `register_paged` takes.
-            A pipeline stage that only loads blocks may pass None for the layers of other stages.
-            Its own layers must then be consecutive, and all layers of the group must have the same
-            size.
         beside: another store's cache over the same pages. `fence` and `drain` of either cover both.
+
+        A pipeline stage that only loads blocks may pass None for the layers of other stages. Its
+        own layers must then be consecutive, and all layers of the group must have the same size.
 
         With a `GroupSpec`, a KV head that several ranks hold is stored once. Calls such as `get`
         and `match_async` then first ask the store under which key it is held.
@@ -549,7 +552,7 @@ class Store:
         """
         removed = self._native.remove(self._stored(keys))
         if self._shared is not None:
-            # A block may be stored under this rank's own key or a shared key, so remove both.
+            # When TP ranks share a KV head, a block has two possible keys. Remove both.
             array = self._resolve(keys)[0]
             for other in (array, self._shared.aliases(array)):
                 self._native.remove(other)
@@ -562,11 +565,10 @@ class Store:
         return self._native.touch(self._matched(keys, 0, 1)[0])
 
     def begin_handovers(self) -> None:
-        """Declares that this client is a prefill engine, so that its blocks are not evicted before
-        a decode engine reads them.
+        """Marks this client as a prefill engine. Only the "adaptive" eviction policy needs this.
 
-        The protection covers the blocks that this client gets or puts, and lasts at most a minute.
-        Only the "adaptive" eviction policy needs this call.
+        Each block that the client gets or puts is then protected from eviction. The protection ends
+        when a decode engine reads the block, or after a minute at most.
         """
         self._native.begin_handovers()
 
@@ -592,11 +594,11 @@ class Store:
     def unpin(self, keys: KeysLike) -> int:
         """Releases one pin on each block, and returns how many blocks had a pin to release.
 
-        If this client has pinned the block, its own pin is released. Otherwise the block's
-        persistent pin (`keep=True`) is released, whoever set it.
+        It releases this client's own pin if there is one. Otherwise it releases the persistent pin
+        (`keep=True`), which any client may have set.
 
-        A client can lose its pin through a broken connection or another client's `remove`. The
-        matching `unpin` then does nothing, so it cannot release a persistent pin by accident.
+        If this client's pin was lost through a broken connection or another client's `remove`,
+        the matching `unpin` does nothing.
         """
         return self._native.unpin(self._stored(keys))
 
@@ -604,19 +606,19 @@ class Store:
         """Loads blocks from the SSD tier into DRAM, as space allows. Returns how many of the keys
         are cached.
 
-        With `wait=False`, the blocks load in the background, which suits a request that is still
-        queued. Prefetched blocks may fill a quarter of the node's DRAM. Background loading then
-        pauses until some are read. Nodes older than 0.5 ignore background prefetches.
+        Pass `wait=False` to load in the background, for example while a request is queued.
+        Background loading pauses while a quarter of the node's DRAM holds unread prefetched blocks.
+        Nodes older than 0.5 ignore background prefetches.
         """
         prefetch = self._native.prefetch if wait else self._native.prefetch_later
         return prefetch(self._stored(keys))
 
     def replicate(self, keys: KeysLike, *, node: str = "", timeout: float | None = None) -> int:
-        """Copies blocks to the node whose address is `node`. Without `node`, gives each block as
-        many replicas as the `replicas` option asks for.
+        """Copies blocks to other nodes, and returns how many blocks have the requested copies.
 
-        Waits up to `timeout` seconds, and returns how many blocks have the requested copies.
-        Unfinished copies continue in the background.
+        node: the destination's address. If it is omitted, the `replicas` option sets the number of
+            copies.
+        timeout: how long to wait, in seconds. Unfinished copies continue in the background.
 
         Raises InvalidArgument (no cluster, no such node), NodeUnavailable.
         """
@@ -750,9 +752,7 @@ def _attach(node: _core.Node, spec: BlockSpec) -> _core.Store:
 
 
 def _matched_tokens(spec: BlockSpec) -> int:
-    """Returns the block size, in tokens, that `match_prefix` uses. A model's KV groups can have
-    different block sizes, and `match_prefix` looks only at the group `GroupKeys.primary`.
-    """
+    """Returns the block size, in tokens, that `match_prefix` uses."""
     if not isinstance(spec, GroupSpec):
         return spec.block_tokens
     return spec.groups[GroupKeys(spec).primary].block_tokens

@@ -23,9 +23,7 @@ _MARKS: Final = (  # UTF-32 is tested first, because its byte-order mark begins 
 
 
 def encoding_of(start: bytes) -> str:
-    """Returns the codec for a file that begins with these bytes. The codec drops a byte-order
-    mark.
-    """
+    """Detects a file's encoding from its first bytes. The codec strips any byte-order mark."""
     return next((name for mark, name in _MARKS if start.startswith(mark)), "utf-8-sig")
 
 
@@ -60,7 +58,7 @@ def read_toml(path: Path) -> dict[str, Any]:
             f'{path} is no TOML: {error}; sizes and text need straight quotes (dram = "64GiB"), '
             "and numbers a decimal point"
         ) from None
-    except (ValueError, RecursionError) as error:  # A number is too long, or nesting is too deep.
+    except (ValueError, RecursionError) as error:  # Overlong numbers or deep nesting cause these.
         raise InvalidArgument(f"{path} is no TOML: {error}") from None
 
 

@@ -54,11 +54,10 @@ def _of_cluster(token: bytes) -> bytes:
 
 
 class Token:
-    """Holds an authentication token, given directly or in a file. The file is reread every second
-    until the Token is closed or garbage-collected.
+    """Holds an authentication token, given directly or in a file.
 
-    The Token calls `report(level, message)` to log a changed token or an unusable file. A server
-    also logs a token that is too short. Raises InvalidArgument.
+    The file is reread every second until the Token is closed or garbage-collected. Changes and
+    problems are logged through `report(level, message)`. Raises InvalidArgument.
     """
 
     def __init__(
@@ -67,7 +66,7 @@ class Token:
         self._source = source.absolute() if isinstance(source, Path) else source
         self._report, self._server = report, server
         self._trouble = ""
-        # `secrets` is (token,), or (token, second token) on a server during token rotation.
+        # `secrets` normally holds one token. During token rotation, a server has two.
         self.secrets = self._read(source)
         self.native = _core.Token(*self.secrets)
         self._warn_if_short()

@@ -22,7 +22,7 @@ _Steps = Generator[Any, None, Any]
 # This process-wide set holds cancelled transfers that may still be using the caller's memory.
 _ending: set[Transfer[Any]] = set()
 os.register_at_fork(after_in_child=_ending.clear)
-# This dict maps each asyncio task that runs a Transfer to its __await__ generator.
+# When an asyncio task runs a Transfer, the transfer's `__await__` generator is kept here.
 _steps_by_task: weakref.WeakKeyDictionary[Any, _Steps] = weakref.WeakKeyDictionary()
 
 
@@ -134,12 +134,10 @@ class Transfer(Generic[T]):
             self._collect()
 
     def _abandon(self, error: BaseException) -> _Steps:
-        """Cancels this transfer, waits until every cancelled transfer has stopped, and raises
-        `error`.
+        """Cancels this transfer, waits for all cancelled transfers to stop, and raises `error`.
 
-        Suppose that a caller cancels an `asyncio.gather` of two gets. The gather returns as soon as
-        one get raises, and the caller may then reuse both buffers. So each get must also wait for
-        the other.
+        It waits for all of them because a cancelled `asyncio.gather` ends as soon as one transfer
+        raises. The caller may then reuse every transfer's buffers.
         """
         import asyncio
 
@@ -160,11 +158,9 @@ class Transfer(Generic[T]):
         raise error
 
     def send(self, value: None) -> Any:
-        """An asyncio task calls this to start or resume waiting for the transfer.
+        """Implements the coroutine protocol: an asyncio task calls this to start or resume waiting.
 
-        A task that is cancelled before it starts never runs `__await__`, so its transfer would keep
-        running. Transfer therefore has the coroutine methods `send`, `throw` and `close`, which let
-        asyncio cancel it directly.
+        With only `__await__`, cancelling a task before it starts would leave the transfer running.
         """
         import asyncio
 
@@ -199,14 +195,14 @@ class Transfers:
         self._awaited: dict[asyncio.Future[None], Transfer[Any]] = {}
         # This dict counts the pending futures of each event loop.
         self._loops: dict[asyncio.AbstractEventLoop, int] = {}
-        # Cache the eventfd: `await_fd()` raises after the store closes, but tasks may still wait.
+        # Keep the eventfd here, because tasks may still need it after the store has closed.
         self._fd = -1
 
     def awaiting(self, transfer: Transfer[Any]) -> asyncio.Future[None]:
         """Returns a future on the running loop that completes when the transfer is done."""
         import asyncio
 
-        # This call raises in a forked child, so make it before changing any state.
+        # Call `set_awaiting` before changing any state, because it raises in a forked child.
         self.native.set_awaiting(True)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
@@ -225,7 +221,8 @@ class Transfers:
     def _wake(self) -> None:
         """Completes the futures of all finished transfers, including those of other event loops."""
         with self.lock:
-            with contextlib.suppress(BlockingIOError):  # Another loop may have read the eventfd.
+            # Another event loop may already have drained the eventfd.
+            with contextlib.suppress(BlockingIOError):
                 os.read(self._fd, 8)
             for future in [f for f, transfer in self._awaited.items() if transfer.done()]:
                 _call_soon(future.get_loop(), _end, future)

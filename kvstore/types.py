@@ -214,8 +214,8 @@ class Usage:
     ssd_admitted_bytes: int  # `ssd_admitted_bytes` counts bytes written to SSD, without padding.
     ssd_written_bytes: int  # `ssd_written_bytes` is `ssd_admitted_bytes` plus padding to 4 KiB.
     ssd_read_bytes: int  # `ssd_read_bytes` counts the bytes read from SSD.
-    ssd_passed_over: int  # `ssd_passed_over` counts evicted blocks lost because the SSD was busy.
-    ssd_refused: int  # `ssd_refused` counts blocks too large for the SSD or rejected by its policy.
+    ssd_passed_over: int  # This many evicted blocks were lost because the SSD was busy.
+    ssd_refused: int  # The SSD tier refused this many blocks, because of their size or its policy.
     ssd_errors: int  # `ssd_errors` counts the SSD tier's I/O errors.
     ssd_on: bool  # If true, at least one disk of the SSD tier works.
     pages: str  # The pool's pages are "hugetlb", "transparent huge" or "4 KiB".
@@ -226,13 +226,11 @@ class Usage:
     compacted_bytes: int = 0  # `compacted_bytes` counts the bytes moved to defragment DRAM.
     ssd_daily_bytes: int = 0  # `ssd_daily_bytes` is the average amount written to SSD per day.
     kept_blocks: int = 0  # `kept_blocks` counts the DRAM blocks that survived the node's restart.
-    held_bytes: int = 0  # `held_bytes` is DRAM that clients from before a restart may still access.
+    held_bytes: int = 0  # After a warm restart, old clients may still be using this much DRAM.
 
 
 def shown_text(text: bytes) -> str | bytes | None:
-    """Decodes the string that a client used as a block's key. Returns None for an empty string,
-    and the raw bytes for invalid UTF-8.
-    """
+    """Decodes a key's text. Returns None if it is empty, or the raw bytes if it is not UTF-8."""
     if not text:
         return None
     try:

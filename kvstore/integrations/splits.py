@@ -49,17 +49,16 @@ class HeldGroup:
     def family(self) -> tuple[int, KVGroup]:
         """Returns (page table index, KV format of one layer).
 
-        The result does not depend on how the model is divided into pipeline stages. It is used to
-        find the same kind of layers in an engine with other stages.
+        This pair identifies a kind of layer, and is the same in every pipeline-parallel layout.
         """
         return self.table, _resized(self.group, len(self.layers), 1, "")
 
 
 @dataclass(frozen=True, slots=True)
 class SplitLoad:
-    """A load of blocks that were saved with a different pipeline-parallel layout.
+    """Describes a load of blocks that were saved with another pipeline-parallel layout.
 
-    `split` is an index into the list of other layouts.
+    `split` is that layout's index. The numbering leaves out this engine's own layout.
     """
 
     split: int
@@ -68,10 +67,10 @@ class SplitLoad:
 
 
 def group_name(layers: Sequence[str]) -> str:
-    """Names a group of layers by hashing the layer names in order.
+    """Returns a hash of the layer names, in order.
 
-    The name becomes part of the namespace, so engines that group their layers differently get
-    different block keys.
+    The hash is part of the namespace. Engines therefore share blocks only if their layers are
+    grouped in the same way.
     """
     return hashlib.sha256("\n".join(layers).encode()).hexdigest()[:16]
 
@@ -119,9 +118,9 @@ def _even_split(num_layers: int, stages: int) -> tuple[int, ...]:
 
 
 def groups_of_split(own: Sequence[HeldGroup], split: Sequence[int]) -> list[HeldGroup]:
-    """Works out how an engine with other pipeline stages groups its layers in the store.
+    """Regroups the layers for a pipeline that has `split[i]` layers in stage i.
 
-    That engine has `split[i]` layers in stage i. `own` lists this engine's groups, from all stages.
+    `own` must hold the groups from all stages of this engine.
     Raises InvalidArgument if a layer's number cannot be read from its name.
     """
     families: dict[tuple[int, KVGroup], list[str]] = {}
@@ -141,8 +140,8 @@ def groups_of_split(own: Sequence[HeldGroup], split: Sequence[int]) -> list[Held
 def _layer_numbers(names: Sequence[str], num_layers: int) -> list[int]:
     """Reads each layer's number from its name, such as 3 from "model.layers.3.attn".
 
-    Raises InvalidArgument if the numbers do not ascend. Block keys do not always reflect the layer
-    order, so an unusual order could load KV into the wrong layers.
+    Raises InvalidArgument if the numbers are out of order, because KV could then be loaded into the
+    wrong layers.
     """
     numbers = [-1]
     for name in names:
@@ -157,10 +156,9 @@ def _layer_numbers(names: Sequence[str], num_layers: int) -> list[int]:
 
 
 def layers_to_load(groups: Sequence[HeldGroup], views: Mapping[str, Any]) -> dict[int, list[Any]]:
-    """Returns the memory into which this worker loads blocks from another pipeline layout.
+    """Returns the KV memory of each group's layers, in the form that `register_groups` takes.
 
-    Such a block may include layers that this worker does not run. Those layers get None, and the
-    rest get their KV memory from `views`. Pass the result to `register_groups`.
+    If this worker does not run a layer, its entry is None.
     """
     return {
         number: [views.get(name) for name in held.layers]
@@ -188,8 +186,8 @@ class Splits:
     ) -> PendingSplitMatch:
         """Starts looking up a prompt once for each pipeline-parallel layout.
 
-        `keys[i]` holds the prompt's block keys for layout i. The hit statistics count all of this
-        as one lookup. Pass `again=True` for a retry, so that the prompt is not counted twice.
+        keys: the prompt's block keys for each layout.
+        again: True for a retry, which is left out of the hit statistics.
         """
         pending = [
             store.match_groups_async(chain, again=True, gaps=True)
@@ -240,10 +238,9 @@ class SplitMatch(kvstore.GroupMatch):
         return [group for group, of in enumerate(self._families[split]) if of == family]
 
     def _source_of(self, family: int) -> npt.NDArray[np.intp]:
-        """Chooses the pipeline-parallel layout from which to load each block.
+        """Returns, for each block, the first pipeline-parallel layout that has it, or -1.
 
-        Returns one layout index per block, or -1 for a miss. The first layout that has the block
-        wins. The choice applies to one `family`: the layers that share a page table and KV format.
+        Only the layers in `family` are considered.
         """
         held = np.array(
             [

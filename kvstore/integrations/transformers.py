@@ -62,9 +62,10 @@ class Reuse:
 class PrefixCache:
     """Caches the KV of a decoder-only `model`, in this process or in the store at `address`.
 
-    `options` are passed to `kvstore.open`, or to `kvstore.connect` if there is an address. `last`
-    holds the token counts of the latest call. Raises InvalidArgument if the model's KV cannot be
-    reused, and any error from `open` or `connect`.
+    `options` are passed to `kvstore.open` or `kvstore.connect`, whose errors propagate. The `last`
+    attribute holds the token counts of the latest `generate` call.
+
+    Raises InvalidArgument if the model's KV cannot be reused.
     """
 
     def __init__(
@@ -318,7 +319,7 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
     refused += [name for name in _OWN_CACHE if setting(name) not in (None, False, "hybrid")]
     refused += ["use_cache"] if setting("use_cache") is False else []
     refused += ["is_causal"] if arguments.get("is_causal") is False or not _is_causal(model) else []
-    # Block keys cover only token ids, so padding, custom positions and images are refused.
+    # Refuse padding, custom positions and images, because block keys depend only on token ids.
     refused += [name for name, value in arguments.items() if not _is_plain_text(name, value)]
     if arguments.get("attention_mask") is None and _looks_padded(input_ids, setting):
         raise InvalidArgument(

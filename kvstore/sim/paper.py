@@ -114,7 +114,7 @@ The "rests on" column says how our setup differs from the papers':
 
 
 def caveats(outcomes: Iterable[Outcome]) -> list[str]:
-    """Returns one line for each way in which these simulations differ from the papers' setup."""
+    """Lists the differences between these simulations and the papers' setup."""
     named = {name for outcome in outcomes for name in outcome.rests_on}
     return [f"{name}: {words}" for name, words in CAVEATS.items() if name in named]
 

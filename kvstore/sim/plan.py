@@ -21,10 +21,10 @@ from kvstore.sim.model import ModelBytes
 from kvstore.sim.sample import Sample
 
 GIB: Final = 1 << 30
-# The SSD file's header takes SSD_HEADER_BYTES from the space for blocks (cpp/disk/disk_file.cc).
+# This much of an SSD file is reserved for its header (cpp/disk/disk_file.cc).
 SSD_HEADER_BYTES: Final = 1 << 20
 MONTH_HOURS: Final = 730
-# Besides the current store size, simulate up to SIZES others, each half as large as the last.
+# Up to this many store sizes are simulated, in addition to the current size.
 SIZES: Final = 9
 
 
@@ -53,7 +53,7 @@ class Size:
     def added_share(self) -> float:
         """Returns the fraction of prompt tokens that miss the engines' caches but hit the store.
 
-        If the engines' hits are unknown, every store hit counts, so the result may be too high.
+        If that is unknown, returns the store's hit ratio, which may be higher.
         """
         return self.hit_ratio if self.store_share is None else self.store_share
 
@@ -110,7 +110,7 @@ class Prices:
                 raise InvalidArgument(f"--{name.replace('_', '-')} is {value}; it must be above 0")
 
     def monthly_cost(self, size: Size, hourly_tokens: float) -> float:
-        """Returns the cost of the memory, plus the GPU time to prefill all store misses."""
+        """Returns the monthly cost of the memory and of prefilling every token not in the store."""
         return self._cost(size, hourly_tokens * (1 - size.hit_ratio))
 
     def net_monthly_cost(self, size: Size, hourly_tokens: float) -> float:
@@ -169,10 +169,9 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
 
 
 def _with_live_shares(plan: Plan, demand: Demand) -> Plan:
-    """Splits the predicted hits at each store size between the engines' own caches and the store.
+    """Fills in `engine_share` and `store_share` for each store size, using live statistics.
 
-    We assume that resizing the store does not change the engines' hits. Say the engines now serve
-    30% of tokens and the store 20%. If a larger store gains 5 points, the split is 30% and 25%.
+    We assume that resizing the store does not affect the hits in the engines' own caches.
     """
     today, shares = demand.curve.at(1), lasting_shares(demand)
     if today is None or shares is None:
@@ -188,7 +187,7 @@ def _with_live_shares(plan: Plan, demand: Demand) -> Plan:
 
 
 def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> list[int]:
-    """Returns the store sizes, in bytes, at which to replay a trace, including the current one."""
+    """Returns the store sizes to simulate, in bytes. The current size is included."""
     block_bytes = token_bytes * trace[0].block_tokens
     most = 1 << (summarize(trace).distinct_blocks * block_bytes - 1).bit_length()
     halves = [most >> shift for shift in range(SIZES) if most >> shift >= block_bytes]
@@ -198,11 +197,8 @@ def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> l
 def _hits(
     sample: Sample, policy: str, token_bytes: int, dram_bytes: int, ssd_bytes: int
 ) -> list[int]:
-    """Returns how many blocks each request hits in a store with the given DRAM and SSD sizes.
-
-    Some blocks are in both tiers, so the simulated capacity is less than the sum of the two.
-    """
-    # A store that is mostly SSD can evict only by "adaptive" or LRU, so use LRU for other policies.
+    """Simulates a store of the given size, and returns each request's hit length in blocks."""
+    # If the SSD is larger than DRAM, every policy except "adaptive" falls back to LRU.
     name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
     ssd_bytes = max(0, ssd_bytes - SSD_HEADER_BYTES)
     ssd_share = ssd_bytes / max(1, dram_bytes + ssd_bytes)
@@ -212,6 +208,7 @@ def _hits(
         return sample.hit_blocks(name, blocks, ssd_share)
 
     at_most = replay(dram_bytes + ssd_bytes)
+    # Some blocks are in both DRAM and SSD, which reduces the effective capacity.
     in_both = token_share(sample.trace, at_most) * min(dram_bytes, ssd_bytes)
     return replay(dram_bytes + ssd_bytes - in_both) if in_both else at_most
 
@@ -229,11 +226,12 @@ def plan_of_trace(
 ) -> Plan:
     """Builds a capacity plan by replaying a trace at several store sizes.
 
-    The `today` argument is the store's current (DRAM, SSD) size in bytes, or zeros. The engines'
-    own caches are modelled as one LRU cache of `engine_bytes`, which assumes perfect cache-aware
-    routing. `busy_s` is the trace's duration without idle periods.
+    today: the store's current (DRAM, SSD) size in bytes, or zeros.
+    engine_bytes: the total size of the engines' own caches.
+    busy_s: the trace's duration without idle periods.
     """
     sample = Sample(trace)
+    # Assume perfect cache-aware routing, so that the engines' caches act as one LRU cache.
     own = None if engine_bytes is None else _hits(sample, "lru", token_bytes, engine_bytes, 0)
     other = NODE_POLICY if policy == "lru" else "lru"
     sizes = []

@@ -15,7 +15,7 @@ from kvstore.replay.workload import Request
 from kvstore.sim.cache import hit_blocks
 
 WHOLE_IDS_MAX: Final = 2_000_000
-# Sample at least PROMPT_BLOCKS_MIN blocks of an average prompt, to keep rounding errors under 1%.
+# To keep rounding errors under 1%, sample at least this many blocks per prompt on average.
 PROMPT_BLOCKS_MIN: Final = 128
 
 
@@ -37,14 +37,11 @@ class Sample:
             self._unlimited = hit_blocks(trace, "lru", 0), hit_blocks(self._sampled, "lru", 0)
 
     def hit_blocks(self, policy: str, capacity_blocks: int, ssd_share: float) -> list[int]:
-        """Estimates how many blocks each request hits, by simulating only a sample of the blocks.
-
-        The sample shows what fraction of a request's possible hits remain at this capacity. If that
-        is 50%, and an unlimited cache would give the request 1000 hits, the estimate is 500.
-        """
+        """Estimates each request's hit length in blocks, by simulating only the sample."""
         capacity = max(1, round(capacity_blocks / self.step))
         hits = hit_blocks(self._sampled, policy, capacity, ssd_share=ssd_share)
         if self.step == 1:
             return hits
+        # If a request gets half its possible hits in the sample, assume the same in the full trace.
         rows = zip(hits, *self._unlimited, strict=True)
         return [most * kept // sampled if sampled else most for kept, most, sampled in rows]

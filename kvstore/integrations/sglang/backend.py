@@ -40,7 +40,7 @@ from kvstore.types import Status
 
 _log = logging.getLogger("kvstore.sglang")
 # SGLang and kvstore share one config dict. These options are SGLang's, so the backend skips them.
-# SGLang passes some of its own options only when a decode server offloads KV.
+# Some of the listed options appear only when a decode server offloads KV.
 _OF_SGLANG: Final = (
     *("backend_name", "module_path", "class_name", "interface_v1", "file_storage_path"),
     *("hicache_storage_pass_prefix_keys", "tp_lcm_size", "allocator", "prefetch_threshold"),
@@ -57,7 +57,7 @@ class KvstoreHiCache(HiCacheStorage):
     The constructor raises InvalidArgument or NodeRefused.
     """
 
-    # Even with MLA, each rank may hold different draft-model KV, so every rank must save its own.
+    # Make every rank save the draft model's KV, which can differ between ranks even with MLA.
     rank_keyed_mha_drafts = True
 
     def __init__(self, storage_config: Any, arguments: Any = None) -> None:
@@ -87,7 +87,7 @@ class KvstoreHiCache(HiCacheStorage):
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, spec.model)
         self._pools: dict[str, Pages] = {}
-        # `_whole` names the pools that need every page of a prefix, as full attention does.
+        # In these pools, a hit needs every page of the prefix.
         self._whole = {"kv"}
         # For SGLang's metrics, each load and save is recorded as (pages, GiB/s).
         self._loads: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)
@@ -137,11 +137,7 @@ class KvstoreHiCache(HiCacheStorage):
     # ---- reporting prompts to the adaptive eviction policy
 
     def _chains(self, extra_info: Any) -> Chains | None:
-        """Returns a helper that lists a prompt's blocks, for reporting them to the eviction policy.
-
-        Returns None if this rank has nothing to report, for example because rank 0 reports the same
-        blocks.
-        """
+        """Returns a `Chains`, or None if this rank has nothing to report to the eviction policy."""
         if getattr(extra_info, "prefix_keys", None) is None or self._stale():
             return None
         whole = [pages for name, pages in self._pools.items() if name in self._whole]
@@ -156,8 +152,8 @@ class KvstoreHiCache(HiCacheStorage):
     ) -> None:
         """Tells the store's adaptive eviction policy that SGLang looked up a prompt.
 
-        `hits` is the number of pages that were found. A hit may also need a sliding window or a
-        recurrent state, and `tails` lists those pages.
+        hits: the number of pages that were found.
+        tails: the pages that hold a sliding window or a recurrent state.
         """
         if keys and (chains := self._chains(extra_info)):
             prefix = chains.names(extra_info.prefix_keys)[: _CALL_BLOCKS_MAX - 1]
@@ -173,7 +169,7 @@ class KvstoreHiCache(HiCacheStorage):
         Lookups contain only prompts, so this is how the policy learns about generated tokens.
         """
         if keys and (chains := self._chains(extra_info)):
-            # SGLang saves sliding windows and states first, so the policy may not know the prefix.
+            # SGLang saves `tails` before the other pages, so the policy needs the whole prefix too.
             prefix = extra_info.prefix_keys if tails else extra_info.prefix_keys[-1:]
             names = chains.names([*prefix, *keys], tails)
             with contextlib.suppress(StoreClosed):
@@ -206,7 +202,7 @@ class KvstoreHiCache(HiCacheStorage):
         pages, keys, indices = self._pools[str(transfer.name)], transfer.keys, transfer.host_indices
         if not (keys and _window(transfer)):
             return self._save(pages, keys, indices, _prefix(extra_info, transfer))
-        # Send a sliding window's oldest page last, since the last block of a put is evicted first.
+        # The store evicts a put's last block first. Reverse the pages to make that the oldest one.
         backwards = indices.reshape(len(keys), -1).flip(0).flatten()
         return self._save(pages, keys[::-1], backwards, ())[::-1]
 
@@ -240,7 +236,7 @@ class KvstoreHiCache(HiCacheStorage):
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         pages = self._pools["kv"]
-        # Some models keep all their data outside the "kv" pool. This method then reports a miss.
+        # Some models keep no data in the "kv" pool, so there is nothing to look up.
         if not pages.block_bytes:
             return 0
         self._report_lookup(keys, extra_info)
@@ -260,8 +256,8 @@ class KvstoreHiCache(HiCacheStorage):
         if (held := self._held(pools, keys)) is None:
             return PoolTransferResult(0, {}, [])
         ends = [restorable(*pool) for pool in zip(held, windows, strict=True)]
-        # Give every pool a hit length, even 0. If one is left out, SGLang uses another rank's.
-        # If SGLang wrongly thinks that a page is stored, its `buffer_only` mode never saves it.
+        # Include pools with 0 hits. For an omitted pool, SGLang would use another rank's hit count.
+        # In `buffer_only` mode, a false hit would stop SGLang from ever saving the page.
         longest = {
             name: int(np.flatnonzero(each & ends[0]).max(initial=-1)) + 1
             for name, each in zip(names, ends, strict=True)
@@ -380,8 +376,7 @@ def _window(transfer: Any) -> int | None:
 def _prefix(extra_info: Any, transfer: Any = None) -> Sequence[str] | None:
     """Returns the hashes of the prompt's pages that come before this batch.
 
-    A sliding window or recurrent state is usable without the pool's earlier pages, so such a pool
-    gets None.
+    Returns None for a sliding window or recurrent state, which is usable without earlier pages.
     """
     if transfer is not None and transfer.hit_policy != PoolHitPolicy.ALL_PAGES:
         return None
@@ -389,9 +384,9 @@ def _prefix(extra_info: Any, transfer: Any = None) -> Sequence[str] | None:
 
 
 def _chain(pages: Pages, prefix: Sequence[str], keys: list[str]) -> tuple[list[str], int]:
-    """Returns the block names of the pages `prefix + keys`, and how many belong to the prefix.
+    """Returns (block names for `prefix + keys`, number of blocks in the prefix).
 
-    The prefix is shortened if the names would not fit into one call to the store.
+    If there are too many blocks for one call to the store, the prefix is shortened.
     """
     kept_prefix = prefix[: max(0, _CALL_BLOCKS_MAX // pages.split - len(keys))]
     return pages.names([*kept_prefix, *keys]), len(kept_prefix) * pages.split

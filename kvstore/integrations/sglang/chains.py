@@ -19,10 +19,9 @@ Tail: TypeAlias = tuple[Pages, Sequence[str]]
 
 
 class Chains:
-    """Lists a prompt's block names, so that this rank can report them to the eviction policy.
+    """Builds the list of a prompt's blocks for the eviction policy.
 
-    In some SGLang pools, such as those of full attention, a hit needs every page of the prefix.
-    Pass those pools as `whole`, with the "kv" pool first.
+    whole: the pools in which a hit needs every page of the prefix. The "kv" pool must be first.
     """
 
     def __init__(self, whole: Sequence[Pages], rank: int) -> None:

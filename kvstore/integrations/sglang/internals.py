@@ -47,7 +47,7 @@ class Weights:
     # `sources` holds the (path, revision) of the model, and of its draft model if there is one.
     sources: list[tuple[str, str | None]]
     download_dir: str | None
-    # `unread_because` is the flag that makes SGLang skip the weight files, or "" if it reads them.
+    # If a flag stops SGLang from reading the weight files, this is that flag. Otherwise it is "".
     unread_because: str
     context_length: int | None
     load_format: str
@@ -70,7 +70,7 @@ def served_weights() -> Weights:
     }
     if not SGLANG.is_literal(sglang_version()):
         values["dtype"] = {"half": "float16", "float": "float32"}.get(model.dtype, model.dtype)
-        # Treat a bf16 KV cache as "auto", so that servers with either setting can share KV.
+        # Let a server with a "bf16" KV cache share KV with a server that uses "auto".
         # KV of different dtypes is never mixed up, because block names include the actual dtype.
         if model.kv_cache_dtype in ("bf16", "bfloat16"):
             values["kv_cache_dtype"] = "auto"
@@ -106,7 +106,7 @@ def arguments() -> tuple[dict[str, object], dict[str, object]]:
 
 
 def variables(known: Container[str]) -> tuple[dict[str, object], dict[str, object]]:
-    """Returns the values and defaults of SGLang's environment variables that are not in `known`."""
+    """Returns (values, defaults) for SGLang's environment variables. Skips the names in `known`."""
     from sglang.srt.environ import EnvField, Envs
 
     fields = {
@@ -155,8 +155,8 @@ def updates() -> int:
 
     return (
         _calls(of_scheduler.SchedulerWeightUpdaterManager, "_observe_weight_load")
-        # SGLang keeps references to the scheduler's original methods, which bypass our wrappers.
-        # Count in-place weight updates in the model runner, where our wrappers do get called.
+        # We cannot wrap the scheduler's update methods, as SGLang already holds references to them.
+        # To detect in-place weight updates, wrap the model runner's methods.
         + _calls(of_runner.WeightUpdater, "begin_weight_update")
         + _calls(of_runner.WeightUpdater, "end_weight_update")
     )
@@ -179,9 +179,8 @@ def _calls(owner: type, name: str) -> int:
 def lora_facts() -> list[str]:
     """Returns the ids and weight hashes of the LoRA adapters in --lora-paths.
 
-    SGLang identifies these adapters only by name and path. Without the hashes, a retrained adapter
-    would load its old KV. An adapter that is loaded after startup gets a random id, so it needs no
-    hash.
+    The hashes stop a retrained adapter from loading its old KV. Adapters that are added after
+    startup need no hash, because SGLang gives them random ids.
     """
     from sglang.srt.runtime_context import get_lora
 
@@ -227,9 +226,9 @@ def _digest(adapter: Any) -> str:
 
 
 def hook_attachment(attach: Callable[..., None], create: Callable[..., Any]) -> None:
-    """Makes SGLang call our `attach` and `create` when it sets up a storage backend.
+    """Wraps the two SGLang functions that attach and create a storage backend.
 
-    Each one replaces a function of SGLang, and receives that function as its first argument.
+    Each wrapper receives the original function as its first argument.
     """
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
@@ -241,7 +240,7 @@ def hook_attachment(attach: Callable[..., None], create: Callable[..., Any]) -> 
 
 
 def dcp_size() -> int:
-    """Returns the number of ranks among which decode context parallelism splits a page."""
+    """Returns the number of ranks that are used for decode context parallelism (DCP)."""
     from sglang.srt.runtime_context import get_parallel
 
     return int(get_parallel().attn_dcp_size)
@@ -258,12 +257,12 @@ class PoolFacts:
     formats: tuple[object, ...]
     page_tokens: int  # `page_tokens` is the number of tokens per page, across all ranks.
     replicated: bool  # If true, tensor-parallel ranks hold identical bytes for the same tokens.
-    splits_tokens: bool  # If true, decode context parallelism splits the tokens among ranks.
+    splits_tokens: bool  # If true, the tokens are split among ranks (decode context parallelism).
     splits_layers: bool  # If true, context parallelism splits the layers among ranks.
 
 
 def cached_tokens(pool: Any) -> int:
-    """Returns how many tokens SGLang caches itself: the larger of its host and GPU pools."""
+    """Returns the capacity in tokens of SGLang's host pool or GPU pool, whichever is larger."""
     return int(max(pool.size, getattr(pool, "device_capacity_tokens", 0)))
 
 
@@ -276,10 +275,7 @@ def pool_facts(pool: Any, config: Any) -> PoolFacts:
     from sglang.srt.mem_cache.pool_host.page_interleave import PageInterleaveHostPool
 
     def own(kind: type, name: str, otherwise: object) -> Any:
-        """Returns the pool's attribute `name`, or `otherwise` if it is missing.
-
-        In pools of the class `kind`, a missing attribute raises AttributeError instead.
-        """
+        """Reads an attribute that is required in pools of class `kind`, and optional in others."""
         return getattr(pool, name) if type(pool) is kind else getattr(pool, name, otherwise)
 
     if isinstance(pool, PageInterleaveHostPool) or hasattr(pool, "placement"):

@@ -70,14 +70,14 @@ class Pages:
             meta = self._pool.get_split_heads_page_buffer_meta(indices, self.split)
         else:
             meta = self._pool.get_page_buffer_meta(indices)
-        # Some pools only hand out page numbers and hold no data, so they report no memory ranges.
+        # A pool that holds no data has no memory ranges.
         return meta or ([], [])
 
     def _view(self) -> npt.NDArray[np.uint8] | None:
-        """Returns a `layer_first` pool as an array with the axes (page, layer, K or V, byte).
+        """Returns the pool as an array with the axes (page, layer, K or V, byte).
 
-        Without the array, we must ask SGLang for each page's addresses, which adds about 50% to the
-        copy time. Returns None if the pool's memory is not arranged as expected.
+        Returns None unless the memory has the expected `layer_first` layout. Copies then take about
+        50% longer, because we must ask SGLang for each page's addresses.
         """
         memory = getattr(self._pool, "kv_buffer", None)
         # An MLA buffer has 4 dimensions, and a buffer with separate K and V has 5.

@@ -19,10 +19,9 @@ _ACTIVATION_DTYPES: Final = (
 
 
 def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
-    """Returns the server arguments whose current values leave the KV unchanged.
+    """Returns the server arguments that could change the KV, but are set to harmless values.
 
-    It checks only arguments whose effect depends on the value. For example, `load_format` matters
-    only if it quantises the weights.
+    For example, `load_format` is harmless unless the format quantises the weights.
     """
     loader = values.get("model_loader_extra_config") or {}
     loader = json.loads(loader) if isinstance(loader, str) else loader
@@ -38,7 +37,7 @@ def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
     for name in ("dsa_prefill_backend", "dsv4_prefill_backend"):
         # The "flashmla_sparse_q8" backend changes the KV, because it computes attention in FP8.
         neutral[name] = values.get(name) != "flashmla_sparse_q8"
-    # By default the draft model uses the target's W4A4 setting, so repeating it changes nothing.
+    # The draft model's W4A4 setting defaults to the target model's, so an equal value is harmless.
     draft = "speculative_enable_w4a4_mxfp4_megamoe"
     neutral[draft] = values.get(draft) == values.get("enable_w4a4_mxfp4_megamoe")
     # Moving MoE experts to the CPU changes the KV only if they use separate weight files there.
@@ -55,7 +54,7 @@ def separating_by_model(
     Arguments that the user has not set are left out.
     """
     found = set()
-    # In Gemma, only some backends, such as Triton, let image tokens attend to later tokens.
+    # Gemma's image tokens attend to later tokens with Triton, but not with every backend.
     backends = set(filter(values.get, ("attention_backend", "prefill_attention_backend")))
     if backends and "gemma" in model()["model_type"] and model().get("vision_config"):
         found |= backends
@@ -81,7 +80,7 @@ KEYED: Final = _names("""
 
 # These arguments can change the KV, so two servers share KV only if they use the same values.
 # `enforce_shared_experts_fusion` can change the KV: in Quark models it may quantise an expert.
-# `enable_waterfill` can change the KV, because it turns on `enforce_shared_experts_fusion`.
+# `enable_waterfill` is listed because it implies `enforce_shared_experts_fusion`.
 SEPARATING: Final = _names("""
     cp_kv_layout custom_weight_loader debug_tensor_dump_input_file decrypted_config_file
     decrypted_draft_config_file deepep_dispatcher_output_dtype disable_fast_image_processor
@@ -168,7 +167,7 @@ _INERT: Final = _names(
     tokenizer_metrics_allowed_custom_labels tokenizer_metrics_custom_labels_header trace_modules
     uvicorn_access_log_exclude_prefixes
     """,
-    # These arguments act after the last layer, as in sampling, so they do not change the KV.
+    # Sampling and the other steps after the last layer do not change the KV.
     """
     disable_normalize_embedding disable_outlines_disk_cache enable_custom_logit_processor
     enable_dp_lm_head enable_fp32_lm_head enable_tp_lm_head_all_to_all enable_watermark
@@ -179,7 +178,7 @@ _INERT: Final = _names(
     watermark_max_probability watermark_mixing_probability watermark_ngram_len
     watermark_num_candidates watermark_skip_first_ngram_calls
     """,
-    # Request scheduling and the sizes of the memory pools do not change the KV.
+    # The KV does not depend on scheduling or on the sizes of the memory pools.
     """
     _max_running_requests_explicitly_set _swa_full_tokens_ratio_explicitly_set
     abort_on_priority_when_disabled default_priority_value disable_overlap_schedule
@@ -210,7 +209,7 @@ _INERT: Final = _names(
     radix_eviction_policy_config unified_cache_external_linker_backend
     unified_cache_external_linker_config
     """,
-    # Running a request's phases on separate servers or CUDA streams does not change the KV.
+    # The KV is the same even if prefill and decode run on separate servers or CUDA streams.
     """
     decoupled_spec_bind_endpoint decoupled_spec_connect_endpoints decoupled_spec_rank
     decoupled_spec_role disaggregation_bootstrap_port disaggregation_decode_allocation_policy
@@ -275,7 +274,7 @@ _REASONED: Final = _names(
     enable_nccl_nvls enable_symm_mem enable_torch_symm_mem
     enforce_disable_flashinfer_allreduce_fusion flashinfer_allreduce_fusion_backend
     """,
-    # Servers may differ in these parallelism arguments, as block names say which shard they hold.
+    # These parallelism arguments are harmless, because a block's name already identifies its shard.
     """
     cp_strategy dcp_comm_backend dcp_replicate_q_proj disable_attn_tp_gather
     enable_attn_tp_input_scattered enable_cp_decode_attn_tp enable_dense_mlp_attn_tp
@@ -294,7 +293,7 @@ _REASONED: Final = _names(
     triton_attention_split_tile_size
     """,
     # These arguments select the attention kernel.
-    # A kernel never loads pages in the wrong format, because block names include the page format.
+    # Kernels may use different page formats. That is safe, as the format is part of a block's name.
     # For Gemma with images, the attention kernel changes the KV (see `separating_by_model`).
     """
     attention_backend decode_attention_backend device dsa_decode_backend
@@ -336,12 +335,12 @@ _REASONED: Final = _names(
     """,
     # Turning off parts of a multimodal model does not change the KV of text tokens.
     "disable_multimodal enable_multimodal encoder_only language_model_only language_only",
-    # For most models the tokenizer can be ignored, because block keys are computed from token ids.
+    # In most models, the same token ids give the same KV, whichever tokenizer produced them.
     "tokenizer_mode tokenizer_path",
     # `trust_remote_code` only permits the model's own code to run, so it does not change the KV.
     "trust_remote_code",
     # These arguments control how draft tokens are proposed and verified.
-    # The target model computes its own KV for every token, so drafting does not change that KV.
+    # Speculative decoding does not change the target model's KV.
     """
     _speculative_draft_quantization_explicitly_set
     _speculative_moe_runner_backend_explicitly_set speculative_accept_threshold_acc

@@ -31,15 +31,15 @@ from kvstore.integrations.weights import Identity, identity_of, model_name, sett
 
 _log = logging.getLogger("kvstore.sglang")
 _ADVICE: Final = 'name the weights yourself, by "weights" in the backend\'s extra config'
-# This dict lets `identify` refuse a "weights" name that was already used before a weight update.
+# The "weights" option must change after each weight update. This dict detects a reused value.
 _updates_by_name: dict[str, int] = {}
 
 
 def identify(named: str) -> tuple[str, Identity]:
     """Returns the model's name, and a hash of the weights, the SGLang release and the settings.
 
-    A user can identify the weights with the "weights" option, which is passed as `named`. That text
-    is then hashed instead of the weight files. Raises InvalidArgument.
+    `named` is the value of the "weights" option. If it is set, it is hashed instead of the weight
+    files. Raises InvalidArgument.
     """
     of_server, weights = _of_server(), served_weights()
     more, details = list(weights.settings.items()), dict[str, str]()
@@ -81,7 +81,7 @@ def _of_server() -> list[tuple[str, str]]:
     neutral = NEUTRAL - separating_by_model(values, model_fields)
     settings = unknown_settings(values, defaults, known=KEYED | neutral | neutral_by_value(values))
     settings += unknown_settings(*variables(NEUTRAL_VARIABLES), known=())
-    if settings:  # Only the names are logged, because a value may be a secret.
+    if settings:  # Log only the names of the settings, because their values may be secret.
         names = ", ".join(each.partition("=")[0] for each in settings)
         _log.warning("kvstore shares pages only with servers that agree in %s", names)
     release = [("SGLang's release", fact) for fact in SGLANG.namespace_facts(version)]
@@ -105,7 +105,7 @@ def _folder(path: str, revision: str | None, download_dir: str | None) -> Path:
 
     where = {"revision": revision, "cache_dir": download_dir, "local_files_only": True}
     try:
-        # SGLang downloads only some of a model's files, so tell Hugging Face not to require any.
+        # SGLang does not download every file. `ignore_patterns` lets us use an incomplete folder.
         return Path(snapshot_download(path, ignore_patterns="*", **where))
     except (OSError, ValueError) as error:
         raise InvalidArgument(f"the files of {path} are not found ({error}); {_ADVICE}") from error

@@ -168,9 +168,8 @@ def describe(
     num_pages: int,
     replicas: Callable[[], dict[tuple[str, int], int]] = dict,
 ) -> tuple[KVGroup, list[Any]]:
-    """Describes a group of layers to the store.
+    """Returns the KV format of a group of layers, and a view of each layer's KV memory.
 
-    Returns their format and a view of each layer's KV memory. Pass the views to `register_groups`.
     `replicas()` must say how many ranks hold a copy of each KV head (`internals.head_replicas`).
     """
     kind: Any = each.kind
@@ -214,8 +213,7 @@ def _copies(
 ) -> int:
     """Returns how many tensor-parallel ranks hold identical KV for these layers.
 
-    Some layers have more KV heads than the model's configuration states. The answer therefore comes
-    from the loaded layers, through `replicas()`.
+    It inspects the loaded layers, because the model's config may state too few KV heads.
     """
     if getattr(spec, "num_kv_heads", 0) != 1:
         return 1

@@ -28,7 +28,7 @@ _BYTES_PER_TIMEOUT: Final = 1 << 30
 
 @dataclass(slots=True)
 class Lookups:
-    """The lookup results of one request.
+    """Holds the results of one request's lookups.
 
     `held` maps each chunk to True (stored), False (missing) or None (lookup pending).
     """
@@ -42,8 +42,8 @@ class Lookups:
 class Chain:
     """Consecutive chunks of a prompt that are to be saved.
 
-    `rows` says where each chunk is in vLLM's CPU tier. `names` may be longer than `rows`. It then
-    starts with the prompt's earlier chunks, which are not saved again.
+    names: the chunks' names. Earlier chunks of the prompt may be listed first, but are not saved.
+    rows: the position in vLLM's CPU tier of each chunk to save.
     """
 
     names: Sequence[bytes]
@@ -212,8 +212,8 @@ class Chunks:
                 came = (whole & (results[0].codes == kvstore.Status.OK)).tolist()
             job.lookups.held.update(zip(job.names, came, strict=True))
             loaded = [name for name, ok in zip(job.names, came, strict=True) if ok]
-            # If a hit does not fit into vLLM's CPU tier, vLLM keeps evicting and reloading it.
-            # Report a chunk as missing after its second load, or vLLM could reload it forever.
+            # vLLM would evict and reload chunks forever if a hit were too large for its CPU tier.
+            # To prevent endless reloads, report a chunk as missing once it has been loaded twice.
             job.lookups.held.update(dict.fromkeys(job.lookups.loaded.intersection(loaded), False))
             job.lookups.loaded.update(loaded)
         ok = not job.raised and all(result.ok for result in results)

@@ -79,10 +79,10 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     @property
     def has_unordered_loads(self) -> bool:
-        """Tells vLLM that loads may overtake the engine steps that are queued on the GPU.
+        """Tells vLLM that our loads do not wait for the engine steps that are queued on the GPU.
 
-        A queued step could then overwrite loaded KV. To prevent that, vLLM reuses a freed page only
-        after the steps that write it have finished (see queued_steps.py).
+        vLLM then delays reusing a freed page until those steps have written it. Otherwise a late
+        write could overwrite loaded KV (see queued_steps.py).
         """
         return bool(self._kv_transfer_config.is_kv_consumer)
 
@@ -125,12 +125,12 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         if num_external_tokens:
             tables = blocks.get_block_ids()
-            # Free the draft model's pages that precede its sliding window, as they are never read.
+            # The draft model never reads the pages before its sliding window, so free them.
             for table in self._scheduler.rules.draft_windows:
                 internals.free_unread_pages(self, table, request)
                 tables = internals.page_tables(self, request)
             load = self._scheduler.allocated(request, tables, num_external_tokens)
-            # A synchronous load may still fail, so remove its pages from vLLM's prefix cache.
+            # A synchronous load may still fail, so other requests must not reuse its pages yet.
             if self._sync:
                 first = min(span.first for span in load.all_spans())
                 internals.uncache_pages(self, set(tables[0][first:]))

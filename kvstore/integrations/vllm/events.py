@@ -32,9 +32,9 @@ _log = init_logger("vllm.kvstore")
 _MEDIA: Final = {DRAM: MEDIUM_CPU, SSD: MEDIUM_STORAGE}
 _LOCAL: Final = "LOCAL"
 _POLL_S: Final = 0.1
-# An engine publishes events only when it steps, so keep an idle one stepping for up to a second.
+# Events are published only during engine steps. An idle engine keeps stepping for up to _BUSY_S.
 _BUSY_S: Final = 1.0
-# Event data is kept in batches of 32 blocks. Larger ones would let one block hold too much memory.
+# Up to this many blocks share one `_Run`. Keep it small, as one block keeps the whole `_Run` alive.
 _RUN_BLOCKS: Final = 32
 
 
@@ -152,7 +152,7 @@ class SaveEvents:
         """Does nothing. This class reports each save once, even if vLLM resets its prefix cache."""
 
     def on_new_weights(self) -> None:
-        """Does nothing, because published saves are never retracted."""
+        """Does nothing, because this class never publishes removals."""
 
     def take(self) -> list[Any]:
         ready, self._ready = self._ready, []
@@ -226,7 +226,7 @@ class HostEvents(SaveEvents):
     def take(self) -> list[Any]:
         with self._lock:
             ready, self._ready = self._ready, []
-        # The background thread holds back new events until the queue is empty, so wake it now.
+        # The queue is now empty, so wake the background thread to refill it.
         if ready:
             self._busy_until = time.monotonic() + _BUSY_S
             self._add([])
@@ -235,8 +235,8 @@ class HostEvents(SaveEvents):
     def busy(self) -> bool:
         """Returns whether the engine should keep stepping in order to publish more events.
 
-        An event never wakes an engine that has already stopped stepping, because that engine may be
-        entering sleep mode. The event waits for the next step.
+        Once the engine has stopped stepping, new events do not restart it, because it may be
+        entering sleep mode.
         """
         with self._lock:
             more = bool(self._ready) or self._done < self._asked
@@ -295,7 +295,7 @@ class HostEvents(SaveEvents):
                 _log.warning(
                     'the store publishes no KV events; try "kv_events": "saves": %s', error
                 )
-        # An idle engine collects no events. So that they cannot pile up, wait for an empty queue.
+        # Add events only when the queue is empty, so that they do not pile up in an idle engine.
         events = [] if self._ready else list(_events_of(blocks.take_changes()))
         with self._lock:
             self._ready += [] if self._cleared else events
@@ -306,8 +306,8 @@ class HostEvents(SaveEvents):
 def _blocks_of(moved: _Moved, keys: GroupKeys) -> Iterator[Block]:
     """Yields the transferred blocks from last to first.
 
-    Only a limited number of blocks are tracked for events, and the oldest entry is forgotten first.
-    With this order, the end of a prompt is forgotten before its prefix.
+    When we track too many blocks, we forget the ones that were added first. The reverse order
+    therefore keeps a prompt's prefix the longest.
     """
     count = len(moved.run.hashes) - 1
     shards = [b""] * count

@@ -23,7 +23,7 @@ class Handover:
 
     announces: bool = False  # If true, this engine prefills and another engine decodes.
     node: str = ""  # `node` is the preferred destination of the request's blocks.
-    # `directed` is true if the router set "kvstore_node", to send the KV through kvstore.
+    # If true, the router has asked for a handover through kvstore by setting "kvstore_node".
     directed: bool = False
     handed: bool = False  # If true, a prefill engine has already computed the prompt.
     awaited: int = 0  # `awaited` is the number of tokens that the prefill engine promised to store.
@@ -73,5 +73,5 @@ def announcement(
     if not alone:
         return own if handover.directed else None
     usual = {"do_remote_prefill": True, "do_remote_decode": False, "remote_engine_id": engine}
-    # The router forwards only this reply to the decode engine, so add the request's token limits.
+    # Include the request's token limits, so that the router passes them on to the decode engine.
     return usual | own | limits

@@ -56,21 +56,18 @@ class Rules:
             if any(layer.foreign for layer in internals.named_layers(group).values())
         }
         # With some layer types, decode and prefill compute different KV for the same token.
-        # For unknown layer types, save generated tokens only if vLLM's prefix cache is enabled.
+        # If a layer type is unknown, follow vLLM: save generated tokens only with prefix caching.
         self.saves_answers = not self._foreign or vllm_config.cache_config.enable_prefix_caching
 
     def pages_to_save(
         self, request: Any, table: int, group: kvstore.KVGroup, pages: list[int], blocks: range
     ) -> list[int]:
-        """Returns the page of each block in `blocks`, or 0 for a block that should not be saved.
-
-        Normally every block is saved. The exception is a sliding-window layer of a type that
-        kvstore does not know. There, only the windows that vLLM itself caches are saved. With
-        DeepSeek-V4, saving them all would take several times the space.
-        """
+        """Returns the page of each block in `blocks`, or 0 for a block that should not be saved."""
         pages = pages[blocks.start : blocks.stop]
         if table not in self._foreign or group.kind != "window":
             return pages
+        # For an unknown type of sliding-window layer, save only the windows that vLLM caches.
+        # With DeepSeek-V4, saving every window would take several times as much space.
         lookahead = self._config.num_hash_lookahead_tokens
         interval, ends = internals.retention(self._caches, request, lookahead)
         ends = [end // self.step * self.step for end in ends]
@@ -92,10 +89,7 @@ def spans_of(group: int, first: int, pages: Sequence[int]) -> Iterator[Span]:
 
 
 def without_null_pages(spans: Sequence[Span]) -> list[Span]:
-    """Drops the blocks that the request never reads from the list of blocks to load.
-
-    vLLM marks such a block by giving it the null page (0).
-    """
+    """Drops the blocks that map to vLLM's null page (0), because the request never reads them."""
     return [
         Span(
             run.group,
@@ -119,9 +113,9 @@ def tail_spec(spec: kvstore.BlockSpec, step: int) -> kvstore.BlockSpec:
 
 
 def with_tail(keys: kvstore.Keys, tail: kvstore.Keys, length: int) -> kvstore.Keys:
-    """Appends `tail`, the key of a prompt's partial last block, until there are `length` keys.
+    """Pads `keys` to `length` by repeating `tail`, the key of the prompt's partial last block.
 
-    Layers with different block sizes look for that key at different positions, so it is repeated.
+    The key is repeated because layers with different block sizes look for it at different indexes.
     """
     array = np.concatenate([keys.array, tail.array.repeat(length - len(keys), axis=0)])
     return kvstore.Keys(array, keys.version, keys.namespace_id)
@@ -132,7 +126,7 @@ def match_tails(store: kvstore.Store, tails: kvstore.Keys, unit: int) -> kvstore
 
     If there are too many keys for one batch, only the last ones are looked up.
     """
-    # The store only looks up whole blocks, so repeat each key to fill a block in every KV group.
+    # A KV group with larger blocks needs several keys per block, so repeat each key.
     repeats = unit // store.spec.block_tokens
     last = tails.array[-(_core.BATCH_BLOCKS_MAX // repeats) :]
     keys = kvstore.Keys(last.repeat(repeats, axis=0), tails.version, store.spec.namespace_id)
@@ -140,7 +134,7 @@ def match_tails(store: kvstore.Store, tails: kvstore.Keys, unit: int) -> kvstore
 
 
 class Hits:
-    """One request's match results, from which the usable hit lengths are computed."""
+    """Computes a request's usable hit lengths from the results of its lookups."""
 
     def __init__(
         self,
@@ -152,7 +146,7 @@ class Hits:
         num_tails: int,
     ) -> None:
         self._rules, self._groups, self.blocks = rules, groups, blocks
-        # For each KV group, `_tails` says at which possible hit lengths a partial block is stored.
+        # `_tails` records which partial blocks are stored. It has one array per KV group.
         # A nonzero value in `_tails` is the tensor-parallel size at which the block was saved.
         self._tails = []
         for number, (table, group) in enumerate(groups):
@@ -220,12 +214,9 @@ class Hits:
         return without_null_pages(spans)
 
     def shard_keys(self, chain: kvstore.Keys, computed: int, limit: int) -> npt.NDArray[np.uint8]:
-        """Returns the keys to prefetch for the longest hit.
-
-        Each TP rank's share of a block has its own key. A partial last block is left out.
-        """
+        """Returns the keys to prefetch for the longest hit: one per full block and TP rank."""
         tokens = self.in_blocks(computed=computed, limit=limit)
-        # `spans` requires page tables, but no pages are loaded here, so pass dummy ones.
+        # We need only the block ranges from `spans`, so give it dummy page tables.
         numbers = [range(tokens)] * len(self._groups)
         keys = [np.empty((0, chain.array.shape[1]), np.uint8)]
         for span in self.blocks.spans(tokens, numbers, computed=computed):
