@@ -32,10 +32,9 @@ _SHOWN_NAME_MAX = 32
 def resolve_keys(
     spec: BlockSpec, keys: KeysLike
 ) -> tuple[npt.NDArray[np.uint8], int, list[str | bytes]]:
-    """Converts the keys of a call to a tuple: (key array, namespace version, string keys).
+    """Converts `keys` to a tuple: (key array, namespace version, original strings).
 
-    A version of 0 means that the call should use the namespace's current version. The tuple's last
-    item has the caller's original keys if they are strings, and is empty otherwise.
+    Version 0 means the current version. The last item is empty if the keys are not strings.
     """
     if isinstance(keys, Keys):
         if keys.namespace_id not in (None, spec.namespace_id):

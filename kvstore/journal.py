@@ -37,9 +37,9 @@ ROOM_BYTES: Final = 16 << 20
 # At shutdown, a node gets this long to write its DRAM blocks to the SSD. Callers may allow longer.
 CLOSE_S: Final = 5.0
 _MAP_BYTES: Final = 1 << 20  # LMDB's map starts at this size, and doubles when it is full.
-# At startup, the journal is passed to the C++ core in chunks of about this size.
+# At startup, the C++ core receives the journal's entries in batches of about this size.
 _PIECE_BYTES: Final = 1 << 20
-# More threads than this would only contend for locks while restoring the SSD tier.
+# At most this many threads restore the SSD tier. More would only contend for locks.
 _RESTORERS_MAX: Final = 16
 _SUM: Final = b"sum"
 # These key prefixes mark the journal's lists of blocks (r), access times (u) and deletions (x).
@@ -108,9 +108,9 @@ class Journal:
             self.close()
 
     def close(self, timeout_s: float = CLOSE_S) -> None:
-        """Saves blocks from DRAM to the SSD, and then closes the journals.
+        """Writes the DRAM blocks to the SSD, and then closes the journals.
 
-        Saving stops after `timeout_s` or `CLOSE_S`, whichever is longer.
+        The time limit for writing is `max(timeout_s, CLOSE_S)`.
         """
         if lost := self._node.ssd_save(int(max(CLOSE_S, timeout_s) * 1e9)):
             self._hear(
@@ -236,10 +236,9 @@ def _write(table: lmdb.Environment, changes: list[Change]) -> str:
 
 
 def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
-    """Opens a journal, and returns (LMDB environment, disk metadata or None if corrupt).
+    """Opens a journal. Returns its LMDB environment and the disk's metadata (None if corrupt).
 
-    Raises DiskUnavailable if the file is truncated or the disk is nearly full, because LMDB could
-    then crash with SIGBUS.
+    A truncated file or a nearly full disk could crash LMDB with SIGBUS. Both raise DiskUnavailable.
     """
     try:
         path.mkdir(mode=0o700, exist_ok=True)
@@ -259,8 +258,9 @@ def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
 
 
 def _lengthen(table: lmdb.Environment) -> None:
-    """Extends the journal file to the size of LMDB's memory map, so that an intact file is never
-    mistaken for a truncated one. LMDB itself may leave its last pages unwritten.
+    """Extends the journal file to the size of LMDB's memory map.
+
+    LMDB may leave its last pages unwritten, which would make an intact file look truncated.
     """
     file, size = Path(table.path(), "data.mdb"), table.info()["map_size"]
     if file.stat().st_size < size:
@@ -290,11 +290,8 @@ def _is_cut(file: Path) -> bool:
 
 
 def _hash(key: bytes, value: bytes) -> int:
-    """Hashes one entry for the journal's checksum.
-
-    An entry whose key starts with "r" lists stored blocks and has its own checksum. Only its key is
-    hashed, so that one corrupt list does not invalidate the whole journal.
-    """
+    """Hashes one entry for the journal's checksum."""
+    # Block lists ("r") have their own checksums, so that one bad list does not ruin the journal.
     return xxhash.xxh3_64_intdigest(key if key[:1] == b"r" else key + b"=" + value)
 
 
@@ -312,8 +309,9 @@ def _checked_head(reading: lmdb.Transaction) -> Head | None:
 
 
 def _start(stack: contextlib.ExitStack, work: Callable[[_A], _R], argument: _A) -> Future[_R]:
-    """Runs `work(argument)` on a new thread, which `stack` joins. An executor is not used, because
-    it refuses work once the main thread has ended.
+    """Runs `work(argument)` on a new thread. Closing `stack` joins the thread.
+
+    A ThreadPoolExecutor would refuse the work if the main thread had already exited.
     """
     result = Future[_R]()
 
@@ -340,10 +338,9 @@ def _lines(reading: lmdb.Transaction, letter: bytes) -> Iterator[tuple[bytes, me
 
 
 def _pieces(reading: lmdb.Transaction, step: int) -> Iterator[Piece]:
-    """Yields the journal entries that describe stored blocks, in batches of about `_PIECE_BYTES`.
+    """Yields the journal's block entries in batches of about `_PIECE_BYTES`.
 
-    The SSD is divided into numbered regions, and the C++ core restores `step` consecutive regions
-    together. All entries for those regions therefore go into the same batch.
+    The C++ core restores SSD regions in groups of `step`, so a batch never splits such a group.
     """
     others = [_lines(reading, letter) for letter in _OF_REGIONS[1:]]
     ahead = [next(lines, None) for lines in others]
@@ -373,7 +370,7 @@ def _apply(writing: lmdb.Transaction, changes: list[Change]) -> None:
     with writing.cursor() as cursor:
         for key, value in changes:
             found = cursor.set_range(key)
-            # Delete every entry that starts with `key`. For an update, that is just the old entry.
+            # Delete the old entry, and any other entry that has `key` as a prefix.
             while found and bytes(cursor.key()).startswith(key):
                 total ^= _hash(bytes(cursor.key()), bytes(cursor.value()))
                 found = cursor.delete()

@@ -22,7 +22,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.spec import CHAIN_BYTES, BlockSpec, check_int, check_salt, check_shard, utf8
 from kvstore.types import KEY_BYTES, BlockKey
 
-# A block's key can include extra data, such as image hashes. This limits that data's encoded size.
+# This limits the encoded size of the extra data in a block's key, such as image hashes.
 EXTRA_BYTES_MAX: Final = 1 << 20
 ID_MAX: Final = (1 << 64) - 1
 
@@ -86,7 +86,7 @@ class Keys:
 
     @property
     def version(self) -> int:
-        """Returns the namespace's version when these keys were made. `clear()` starts a new one."""
+        """Returns the namespace version of these keys. `clear()` starts a new version."""
         return self._version
 
     @property
@@ -152,12 +152,12 @@ def make_keys(
     parent: bytes | None = None,
     version: int = 0,
 ) -> Keys:
-    """Returns the keys of the full blocks of `token_ids`. Key i hashes all tokens through block i.
+    """Returns one key for each full block of `token_ids`. Key i is a hash of blocks 0 to i.
 
-    Requests with a different `salt` share no blocks; b"" means no salt.
+    Requests with different salts share no blocks. An empty `salt` means no salt.
 
-    `extra` adds data to each full block's key, such as the hash of an image or a LoRA adapter. Each
-    item is None, bytes or a list of bytes. None and [] add nothing, but b"" changes the key.
+    `extra[i]` is more data to hash into key i, such as an image or LoRA hash. It may be None, bytes
+    or a list of bytes. None and [] add nothing, but b"" changes the key.
 
     To continue a prompt, pass the previous block's key (or its first 28 bytes) as `parent`. That
     key already includes the salt.
@@ -258,7 +258,7 @@ def _integers(what: str, values: Any, highest: int) -> npt.NDArray[Any]:
     if given.dtype.kind in "iu":
         bad = np.flatnonzero((given < 0) | (given > highest))
     else:
-        bad = np.arange(given.size)  # With a non-integer dtype, every element is invalid.
+        bad = np.arange(given.size)  # The values are not integers, so all of them are invalid.
     if bad.size:
         value = given[bad[0]]
         value = value.item() if isinstance(value, np.generic) else value

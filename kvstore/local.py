@@ -39,14 +39,13 @@ def make_node(
 ) -> tuple[_core.Node, Journal | None]:
     """Creates a storage node, and restores its SSD tier if it has one.
 
-    `daemon` holds the options of `kvstore node`. It is None if the node runs inside a client. The
-    `say` callback reports disk failures.
+    - `say` is called to report disk failures.
+    - `daemon` holds the options of `kvstore node`, or None if the node runs inside a client.
+    - `claim_pool` lets a restarted node reuse its old memory. It returns that memory's file
+      descriptors, which the node then owns.
 
-    A restarted node can take over the previous process's memory. The `claim_pool` callback returns
-    the file descriptors of that memory, and the node then owns them.
-
-    In a cluster, restored blocks are served only after a master has reported which namespaces were
-    invalidated while the node was down.
+    In a cluster, namespaces may have been invalidated while the node was down. The node waits for a
+    master to list them before it serves any restored block.
     """
     given = {
         name: getattr(source, name)

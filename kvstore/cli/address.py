@@ -70,8 +70,8 @@ def given_address(connect: str | None, other: str | None) -> str | None:
 def store_address(connect: str | None, other: str | None = None, *, changes: bool = False) -> str:
     """Picks the store's address: the command line first, then KVSTORE_ADDRESS, then localhost.
 
-    Commands that modify the cluster pass `changes=True`. They print a notice when the address comes
-    from KVSTORE_ADDRESS. Raises InvalidArgument.
+    Pass `changes=True` if the command modifies the cluster. The user then sees a notice whenever
+    KVSTORE_ADDRESS is used. Raises InvalidArgument.
     """
     if (given := given_address(connect, other)) is not None:
         return given

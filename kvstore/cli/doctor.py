@@ -110,9 +110,7 @@ def store_health(node: NodeAddress) -> Iterator[Finding]:
 
 
 def versions() -> Finding:
-    """Returns the software versions for a bug report, and the checksum, hash and copy
-    implementations that were selected for this CPU.
-    """
+    """Returns details for a bug report: software versions and CPU-specific code paths."""
     python = f"Python {platform.python_version()}, Linux {platform.release()}"
     paths = f"checksums by {_core.crc32c_path()}, digests by {_core.sha256_path()}"
     paths += f", copies by the {_core.copy_loop()} loop"
@@ -311,9 +309,9 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
 
 
 def _own(spec: kvstore.BlockSpec, secret: bytes) -> kvstore.BlockSpec:
-    """Copies a BlockSpec, and sets its tenant to the owner of the auth token `secret`.
+    """Returns a copy of `spec` for the tenant that owns the auth token `secret`.
 
-    The doctor must put its test blocks under that tenant, because the token allows no other.
+    A tenant's token can only access that tenant's blocks.
     """
     return replace(spec, tenant=tenant_in(secret))
 
@@ -358,7 +356,7 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
             stored = store.put(name, [block])
             came = stored.ok and store.get(name, [back]).ok and back == block
             transport, usage = store.transport, store.usage()
-            # If put and get have worked, an offline SSD is the likely cause of any further failure.
+            # If the node fails after a successful put and get, suspect an offline SSD.
             if came:
                 advice = CAUSES["disk_off"].remedy
             try:
@@ -366,7 +364,7 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
             except KvstoreError:
                 usage = store.usage()
                 if not usage.ssd_disks or (usage.ssd_on and not usage.ssd_disks_off):
-                    # No SSD is offline, so `store.remove` failed for another reason. Report it.
+                    # Ignore the error only if an offline SSD explains it.
                     raise
     except KvstoreError as error:
         return Finding(about, "broken", str(error), advice)

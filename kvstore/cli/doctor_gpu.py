@@ -74,8 +74,8 @@ def examine_gpus(
 ) -> Generator[Finding, None, None]:
     """Runs the GPU checks and yields their findings.
 
-    If a check fails or hangs, skips ahead to the PCIe link checks. Raises InvalidArgument if the
-    DRAM pool is too small.
+    If a check fails or hangs, the rest are skipped, except for the PCIe checks.
+    Raises InvalidArgument if the DRAM pool is too small.
     """
     names, version, error = _core.devices()
     if not names:
@@ -108,7 +108,7 @@ class _Steps:
     ) -> None:
         self._folder, self._ranks, self._progress = folder, ranks, progress
         self._planned_bytes, self.name, self.advice = planned_bytes, "", ""
-        # Keep the test pool small, as RAM must also fit the ranks' buffers and the previous pool.
+        # Leave enough RAM for the ranks' buffers, and for a second pool during a node restart.
         self._pool_bytes = min(
             planned_bytes, _POOL_BYTES_MAX, _core.host_memory()["available"] // 6
         )
@@ -183,7 +183,7 @@ class _Steps:
         sample = size_text(int(min(cost["pinned_bytes"] for cost in costs)))
         yield Finding(self.name, "ok", f"each GPU has pinned {sample}, which is scaled to {size}")
         seconds = [cost["seconds"] * planned / cost["pinned_bytes"] for cost in costs]
-        # The time limit for pinning is at least 1 s, because the measurement includes connecting.
+        # Allow at least 1 s, because the measurement also includes the time to connect.
         most_s = max(1.0, _PIN_S_PER_GIB_MAX * planned / _GIB)
         yield at_most(f"time to pin {size}", seconds, most_s, "s", _PIN_ADVICE)
         mib = [cost["gpu_bytes"] * planned / cost["pinned_bytes"] / _MIB for cost in costs]

@@ -31,7 +31,8 @@ class Finding:
 
 
 def examine_memory(dram_bytes: int | None, ranks: int, root: str = "") -> Iterator[Finding]:
-    """Checks the host's memory for a pool of `dram_bytes`, or of an example size if that is None.
+    """Checks whether the host's memory suits a pool of `dram_bytes` (default: `EXAMPLE_BYTES`).
+
     Tests put a fake /proc and /sys under `root`.
     """
     host = _core.host_memory(root)
@@ -64,7 +65,7 @@ def _sizing(
     host: _core.HostMemory, dram_bytes: int | None, ranks: int, in_huge_pages: bool
 ) -> Finding:
     pool = dram_bytes or EXAMPLE_BYTES
-    # Count only on reserved huge pages, because the kernel might not grant transparent ones.
+    # Ignore transparent huge pages, because the kernel might not grant them.
     tables = sizing.page_table_bytes(
         pool, sizing.HUGE_PAGE_BYTES if in_huge_pages else sizing.PAGE_BYTES
     )

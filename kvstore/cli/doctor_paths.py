@@ -32,10 +32,7 @@ def nearest_nics(gpus: Sequence[str], root: str = "") -> Iterator[Finding]:
 
 
 def tried_paths(addresses: str, spec: kvstore.BlockSpec, secret: bytes) -> list[Finding]:
-    """Checks that a node with several network addresses answers over TCP on each of them.
-
-    `addresses` is a comma-separated list.
-    """
+    """Tests the TCP connection to each of a node's comma-separated `addresses`."""
     try:
         with kvstore.connect(
             addresses, spec, token=secret or None, transport="tcp", timeout_s=PROBES_S / 2

@@ -127,7 +127,7 @@ def _follow(node: str, token: bytes) -> _core.DrainProgress:
     console = Console(stderr=True)
     columns = ("draining", BarColumn(), MofNCompleteColumn(), "blocks", TimeElapsedColumn())
     progress = _core.drain_at(node, token, "begin", TIMEOUT_NS)
-    # Start with an expired deadline, so that the command fails at once if the node has no master.
+    # If the node has no master when the drain starts, give up at once.
     gives_up = time.monotonic()
     with Progress(*columns, console=console, disable=not console.is_terminal) as bar:
         task = bar.add_task("", total=None)

@@ -164,9 +164,8 @@ def _explain(
 ) -> Explanation | None:
     """Explains where the prompt's cached prefix ends.
 
-    Block keys depend on the engine's TP size, so this function tries each TP size in `sizes` and
-    keeps the longest match. Returns None if it cannot compute the keys, because the namespace has a
-    secret salt or an unknown BlockSpec.
+    Block keys depend on the TP size, so all `sizes` are tried and the longest match wins.
+    Returns None if the namespace has a secret salt or an unknown BlockSpec.
     """
     if not space.spec or "salt" in space.spec:
         return None
@@ -232,7 +231,7 @@ def headline_lines(demand: Demand) -> list[str]:
 
 
 def headline_fields(demand: Demand) -> dict[str, Any]:
-    """Returns the hit ratio and a breakdown of how recent prompt tokens were served, for --json."""
+    """Returns the hit ratio and the recent token counts as a dict for --json output."""
     return {
         "hit_ratio": demand.hit_ratio,
         "hit_ratio_period_s": demand.period_s or None,

@@ -43,15 +43,12 @@ class Health:
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """One server's reply to a health query.
-
-    `status` has a master's role and state, and is None for a node. `report` is the master's view of
-    the whole cluster's health, which masters send since release 0.5.
-    """
+    """One server's reply to a health query."""
 
     server: str
     version: str
-    status: MasterStatus | None = None
+    status: MasterStatus | None = None  # Only a master has a status.
+    # Since release 0.5, a master also reports the health of the whole cluster.
     report: Mapping[str, Any] | None = None
     # `leader` is the name of the elected master. Only releases before 0.5 report it.
     leader: str = ""
@@ -102,10 +99,10 @@ def health_at(servers: str, token: bytes) -> Health:
 
 
 def _own_problems(answer: _Answer) -> list[Problem]:
-    """Returns the health problems that concern the replying master itself.
+    """Returns the problems of the master that sent `answer`.
 
-    Since release 0.5, a master lists its own problems and leaves out brief stalls. For an older
-    master, this function infers the problems from the master's current status.
+    The master's report is preferred, because it leaves out brief stalls. Masters before release 0.5
+    send no report, so their current status is used.
     """
     if (own := answer.status) is None:
         return []
@@ -114,13 +111,9 @@ def _own_problems(answer: _Answer) -> list[Problem]:
 
 
 def _with_unanswered(problems: list[Problem], errors: Mapping[str, KvstoreError]) -> list[Problem]:
-    """Adds a health problem for each master that this command could not reach.
-
-    The cluster may already report those masters, but under their etcd names. To avoid duplicates,
-    this function compares counts. For example, it adds nothing if two masters did not answer and
-    the cluster already reports two as unreachable.
-    """
+    """Adds a health problem for each master that this command could not reach."""
     silent = [each for each in problems if each.cause == "master_silent"]
+    # `problems` may already list these masters under their etcd names, so compare only the counts.
     if len(errors) <= len(silent):
         return problems
     kept = [each for each in problems if each not in silent or each.subject in errors]
@@ -138,7 +131,7 @@ def _ask(server: str, token: bytes) -> _Answer | KvstoreError:
         try:
             reply = call(server, token, {"do": "health" if wire >= 5 else "list"})
         except InvalidArgument:
-            # The server does not support admin calls, so it is a node or a release 0.1 master.
+            # Nodes and release 0.1 masters reject admin calls.
             return _Answer(server, version)
     except KvstoreError as error:
         return error

@@ -35,7 +35,7 @@ from kvstore.cli.tenants import namespaces_app, tenants_app
 
 
 class NodeCommand(TyperCommand):
-    """A command whose errors name the environment variable or config file that set a bad value."""
+    """A command whose error messages say where a bad option value came from."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parses the arguments. If a bad value comes from an environment variable or the config

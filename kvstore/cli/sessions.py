@@ -49,7 +49,7 @@ def sessions_command(
         if tenant_in(token):
             raise InvalidArgument("sessions are listed with the cluster's token, not a tenant's")
         nodes, _ = _core.nodes_at(address, token, TIMEOUT_NS)
-        # If `address` is a node, it lists itself as number 0. Avoid querying that node twice.
+        # Skip node number 0, which is the node at `address` itself.
         members = {node["reached_at"]: ",".join(node["paths"]) for node in nodes if node["number"]}
         servers = [*each_master(address), *sorted(members)]
         with ThreadPoolExecutor(SERVERS_AT_ONCE) as threads:

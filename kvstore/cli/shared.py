@@ -94,10 +94,10 @@ StopOnEof = Annotated[
 def exits(too_large: str = "", *, as_json: bool = False) -> Iterator[None]:
     """Turns a command's errors into a message on stderr and an exit code.
 
-    SIGTERM is handled like Ctrl-C, so that child processes and temporary files are cleaned up. The
-    `too_large` text is printed as advice if memory runs out. With `as_json`, errors also go to
-    stdout as JSON.
+    If memory runs out, the message includes the advice in `too_large`. With `as_json`, errors also
+    go to stdout as JSON.
     """
+    # Treat SIGTERM like Ctrl-C, so that child processes and temporary files are cleaned up.
     before = signal.signal(signal.SIGTERM, _end)
     try:
         yield

@@ -42,7 +42,7 @@ from kvstore.sim.live import Compared, LiveOptions, compare
 from kvstore.sim.paper import caveats, draw, row_of, tally, verdict, write_report
 
 LIVE: Final = LiveOptions()
-# By default, the simulated caches hold 1/2, 1/5, 1/10 and so on of the trace's distinct blocks.
+# These divisors set the default cache sizes. For example, 5 means 1/5 of the trace's unique blocks.
 SHARES: Final = (2, 5, 10, 30, 100)
 
 sim_app = typer.Typer(
@@ -233,9 +233,9 @@ def live_command(
     speed: Annotated[float, typer.Option(help="The speed-up over simulated time.")] = LIVE.speed,
     as_json: Json = False,
 ) -> None:
-    """Route synthetic traces to emulated engines under three routing policies, and compare the
-    measured mean TTFT with the simulator's. Each engine is a process that sleeps for the time that
-    the cost model predicts, and moves real blocks through its own node.
+    """Check the simulator's mean TTFT against emulated engines, using synthetic traces and three
+    routing policies. Each engine is a process that moves real blocks through its own node. Instead
+    of running a model, it sleeps for the predicted time.
 
     \b
     Example:

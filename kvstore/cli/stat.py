@@ -209,12 +209,9 @@ def _totals(nodes: list[dict[str, Any]], sums: dict[str, int]) -> Iterator[str]:
 
 
 def _age_text(node: dict[str, Any]) -> str:
-    """Formats how long a node keeps an unused block before evicting it.
-
-    Returns "has room" if the node is not full. A node with at most 5% free counts as full, because
-    eviction always keeps a little space free.
-    """
+    """Formats how long a node keeps an unused block. Returns "has room" if the node is not full."""
     if node["eviction_age_s"] is None or node["suspect"] or node["absent"] or node["restarting"]:
         return ""
+    # Eviction always keeps a little space free, so a node counts as full at 95%.
     has_room = node["free_bytes"] > node["capacity_bytes"] // 20
     return "has room" if has_room else duration_text(node["eviction_age_s"])

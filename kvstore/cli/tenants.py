@@ -25,7 +25,7 @@ from kvstore.tokens import check_tenant, tenant_token
 ASK_S: Final = 3
 CHANGE_S: Final = 15
 ID_SHOWN: Final = 12
-# A small quota without a unit, such as `--dram 200`, is probably a mistake and is rejected.
+# A quota below this is rejected if it has no unit. For example, `--dram 200` is probably a mistake.
 BARE_BYTES_MIN: Final = 4096
 TenantName = Annotated[str, typer.Argument(metavar="TENANT", help="As in BlockSpec(tenant=...).")]
 
@@ -119,7 +119,7 @@ def token(
             request = {"do": "generation", "tenant": check_tenant(tenant), "least": 0}
             generation = call(master, secret, request, CHANGE_S)["generation"]
         print(tenant_token(secret, tenant, generation).decode())
-        # A script might capture this hint as part of the token, so print it only on a terminal.
+        # Print the hint only on a terminal. A script might mistake it for part of the token.
         if master is None and sys.stderr.isatty():
             note(f"This is the first token of {plain(tenant)}. If it was revoked, give --connect.")
 

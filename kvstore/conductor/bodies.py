@@ -104,9 +104,9 @@ def answer_tokens(body: Body) -> int | None:
 
 
 def may_fit(body: Body, tokens: int, tokens_max: int | None) -> bool:
-    """Returns False if the request's `max_tokens` is not positive or overflows the context.
+    """Returns False if the request's `max_tokens` is below 1 or too large for the context.
 
-    A prefill engine cannot check this, because the conductor always sends it `max_tokens=1`.
+    The prefill engine cannot check this, because it never sees the client's `max_tokens`.
     """
     wanted = answer_tokens(body)
     return wanted is None or (wanted > 0 and (tokens_max is None or tokens + wanted <= tokens_max))
@@ -115,13 +115,12 @@ def may_fit(body: Body, tokens: int, tokens_max: int | None) -> bool:
 def for_prefill(path: str, body: Body, node: str) -> bytes:
     """Builds the request for the prefill engine, with the output limited to one token.
 
-    `node` is the store node that should receive the KV, or "" for no preference. The request always
-    includes the `kvstore_node` parameter. It tells an engine with several KV connectors to transfer
-    the KV through kvstore.
+    `node` is the store node that should receive the KV, or "" for no preference.
     """
     dropped = ("stream_options", "min_tokens", "max_completion_tokens", "n", "best_of")
     asked = {name: value for name, value in body.items() if name not in dropped}
     asked |= {"max_output_tokens": 1, "store": False} if path == RESPONSES else {"max_tokens": 1}
+    # Always send "kvstore_node". It tells an engine with several KV connectors to use kvstore.
     params = {"do_remote_decode": True, "do_remote_prefill": False, "kvstore_node": node}
     return json.dumps(asked | {"stream": False, "kv_transfer_params": params}).encode()
 
@@ -136,10 +135,10 @@ def object_of(answer: bytes) -> Body:
 
 
 def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
-    """Returns why the decode engine cannot load the prefill engine's KV, or "" if nothing is wrong.
+    """Checks that the decode engine can load the prefilled KV. Returns the problem, or "".
 
-    `params` is the `kv_transfer_params` of the prefill response. `readable` lists the namespaces
-    that the decode engine loads from, and is empty if they are unknown.
+    `params` is the prefill engine's `kv_transfer_params`. `readable` lists the decode engine's
+    namespaces, if they are known.
     """
     if params is None:
         return "does it have the kvstore connector?"
@@ -160,12 +159,9 @@ def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
 
 
 def for_decode(text: bytes, params: Body) -> bytes:
-    """Returns the client's request with the prefill engine's `kv_transfer_params` added.
-
-    NIXL's parameters are left out if n > 1. NIXL frees the prefill engine's KV after one read, so
-    only one of the n completions could load it.
-    """
+    """Adds the prefill engine's `kv_transfer_params` to the client's request."""
     body = json.loads(text)
+    # NIXL frees the KV after one read, so bypass NIXL if the request asks for several completions.
     if "remote_block_ids" in params and body.get("n") not in (None, 1):
         params = {name: value for name, value in params.items() if name.startswith("kvstore_")}
     return json.dumps(body | {"kv_transfer_params": params}).encode()

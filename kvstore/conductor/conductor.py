@@ -37,7 +37,7 @@ from kvstore.errors import InvalidArgument
 # With pipeline parallelism, a prompt is assumed to be prefilled in chunks of `CHUNK_TOKENS` tokens.
 CHUNK_TOKENS: Final = 8_192
 DECODE_S: Final = 100.0  # By default, a request is assumed to decode for `DECODE_S` seconds.
-# A cached prefix is copied from another instance or from the store. `STORE` is the store's id.
+# This fake instance number represents the store as a source of cached KV.
 STORE: Final = -1
 
 
@@ -57,7 +57,8 @@ class ConductorOptions:
     seed: int = 0  # The seed affects only the "random" routing policy.
     # A prompt with fewer than `local_tokens` uncached tokens is prefilled on its decode instance.
     local_tokens: int = 0
-    # Engines may evict silently, so the scheduler caps its index of cached blocks (0 means no cap).
+    # This caps the scheduler's index of cached blocks. 0 means no cap.
+    # Engines may not report their evictions, so an uncapped index could grow forever.
     remembered_blocks: int = 0
 
     def __post_init__(self) -> None:
@@ -90,7 +91,7 @@ class Outlook:
     # `queues_s` maps each instance to the queueing delay of a new prompt.
     queues_s: Mapping[int, float]
     cost: CostModel
-    # `others` counts, for each instance, the running requests that bypassed the conductor.
+    # `others[i]` is the number of running requests that were sent directly to instance i.
     others: Mapping[int, int] = field(default_factory=dict)
     # `held[i]` is the number of the prompt's leading blocks that are stored on instance i's host.
     held: Mapping[int, int] = field(default_factory=dict)
@@ -136,10 +137,10 @@ class Conductor:
         self._rng = random.Random(options.seed)
         self._busy_until_s = [0.0] * options.prefill_instances
         self._sending_until_s = [0.0] * options.prefill_instances
-        # `_coming[i]` counts the requests that instance i is decoding or will decode after prefill.
+        # `_coming[i]` is the number of unfinished requests assigned to decode instance i.
         self._coming = [0] * options.decode_instances
         self._decoding = [0] * options.decode_instances
-        # `_contexts` sums the prompt tokens of the requests that each instance is decoding.
+        # `_contexts[i]` is the total prompt length of the requests now decoding on instance i.
         self._contexts = [0] * options.decode_instances
         self._forecasts = [DecodeForecast(DECODE_S) for _ in range(options.decode_instances)]
 
@@ -213,7 +214,7 @@ class Conductor:
         return refused
 
     def finished(self, decision: Decision, tokens: int) -> None:
-        """Removes a request that has stopped decoding from its instance's load."""
+        """Records that a request has stopped decoding."""
         self._decoding[decision.decode] -= 1
         self._contexts[decision.decode] -= tokens
         self.given_up(decision)
@@ -248,7 +249,7 @@ class Conductor:
         )
 
     def _near(self, tokens: int, remembered: Sequence[int], view: Outlook) -> list[int]:
-        """Returns the decode instances that need no separate prefill instance for this prompt.
+        """Returns the decode instances that may prefill this prompt themselves.
 
         An instance qualifies if it would have to compute fewer than `local_tokens` prompt tokens.
         """
@@ -261,11 +262,10 @@ class Conductor:
     def _route(
         self, now: float, prompt: Prompt, own: Mapping[int, int], view: Outlook
     ) -> tuple[Route, list[Route]]:
-        """Chooses the instance that will prefill the prompt.
+        """Chooses the prefill instance. Returns (chosen route, all candidate routes).
 
-        `own[i]` is the number of prefix blocks that instance i has cached. Returns the choice, and
-        a list with the prediction for each candidate. The list is filled only if `view.compared` is
-        set.
+        `own[i]` is the number of prefix blocks cached on instance i. The candidates are listed only
+        if `view.compared` is set.
         """
         router, places = self.options.router, list(own)
         candidates = [
@@ -274,7 +274,7 @@ class Conductor:
         ]
         if router == "kvcache_centric" and view.stored > max(own.values()):
             places.append(STORE)
-            # List the store as a source of KV. Its infinite queue keeps it from getting prefills.
+            # The store can supply KV but cannot prefill, so give it an infinite queueing delay.
             candidates.append(Candidate(math.inf, view.stored))
 
         def named(found: Route) -> Route:

@@ -39,11 +39,8 @@ class FailedAttempts:
         return len(self.reached) >= REACHED_MAX
 
     def add(self, engine: Engine, error: EngineFailed) -> None:
-        """Records a failure, so that the request is not retried on this engine.
-
-        An engine that has only entered sleep mode stays eligible. The other engines may go to sleep
-        too, and then the request has to wait at a sleeping engine until it wakes up.
-        """
+        """Records a failure, so that the request is not retried on this engine."""
+        # Sleep mode is not a failure. If all engines sleep, the request must wait at one of them.
         if error.kind is not Failure.RECALLED:
             self.errors[engine] = error
 
@@ -53,7 +50,7 @@ class ParsedPrompt:
     """Holds the facts about a request's prompt that the scheduler needs."""
 
     # `base_model` is the name of the requested model without its LoRA adapter, or "" if unknown.
-    # The conductor uses one cost model for a base model and all its LoRA adapters.
+    # A base model and its LoRA adapters all share one cost model.
     base_model: str
     # `tokens` has the prompt's token ids. Untokenised parts, such as images, get made-up ids.
     tokens: npt.NDArray[np.uint32]
@@ -79,8 +76,8 @@ class RequestContext:
     engines: Sequence[Engine]
     # Before a retry, `find_engines` looks up which engines can serve the request now.
     find_engines: Callable[[], Awaitable[Sequence[Engine]]]
-    # `recall_for` is the model name for finding another engine if the request's engine sleeps.
-    # If `recall_for` is None, a request stays at its engine even when that engine goes to sleep.
+    # If its engine enters sleep mode, the request moves to another engine that serves this model.
+    # Set `recall_for` to None to keep the request on a sleeping engine.
     recall_for: str | None
     on_first_bytes: Callable[[Engine, bytes], None]
     attempts: int = 0

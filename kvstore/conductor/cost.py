@@ -103,7 +103,7 @@ A800_LLAMA_70B: Final = CostModel(
     step_request_s=0.15e-3,
     step_token_s=36e-9,
 )
-# This preset takes its decode times from end-to-end serving, where large batches are much slower.
+# This preset is based on end-to-end measurements. It predicts much slower decode for large batches.
 A800_LLAMA_70B_SERVED: Final = replace(
     A800_LLAMA_70B,
     name="a800-llama-70b-served",

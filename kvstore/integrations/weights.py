@@ -54,8 +54,7 @@ def config_facts(name: str, fields: object) -> dict[str, str]:
 def model_name(named: str) -> str:
     """Returns the last component of a model's folder or repository name.
 
-    Offline engines pass a Hugging Face cache folder, .../models--OWNER--NAME/snapshots/COMMIT, for
-    which the result is NAME.
+    For the Hugging Face cache folder .../models--OWNER--NAME/snapshots/COMMIT, returns NAME.
     """
     folder = Path(named) if Path(named).name else Path(named).absolute()
     if folder.parent.name == "snapshots":

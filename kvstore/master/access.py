@@ -32,8 +32,8 @@ REFUSAL: Final = (
 class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no types
     """Authenticates every gRPC call except health checks.
 
-    `loopback` says whether callers on this host need an auth token too. `generation_of(tenant)`
-    returns how many times the tenant's token has been revoked, or None if that is not known yet.
+    If `loopback` is true, even local callers need an auth token. `generation_of(tenant)` returns
+    the tenant's number of token revocations, or None if it is not known yet.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no t
             secrets = self._token.secrets
             await self._check(details.method, context)
             async for reply in serve(request, context):
-                # The cluster's auth token may change while a stream is open. If so, check again.
+                # Check access again if the cluster's auth token has changed during the stream.
                 if secrets is not self._token.secrets:
                     secrets = self._token.secrets
                     await self._check(details.method, context)

@@ -34,7 +34,7 @@ PINS: Final = "pins"
 _BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 # This entry of the scheduler's stats holds the labels of the vllm:kvstore_info metric.
 IDENTITY: Final = "identity"
-# Under this stats key, the scheduler lists the other namespaces from which the engine loads KV.
+# An engine may also load KV from other namespaces. This entry of the stats lists them.
 OTHER_SPLITS: Final = "other_splits"
 _IDENTITY_LABELS: Final = ("namespace", "node", "host", "groups")
 
@@ -49,7 +49,7 @@ class Stats(KVConnectorStats):
         self.data.clear()
 
     def add(self, name: str, value: Any) -> None:
-        """Adds `value` to the counter `name`, or appends it if it is a list of timings."""
+        """Adds a number to a counter, or appends a list of timings to the existing ones."""
         if not value:
             return
         if isinstance(value, list):
@@ -155,7 +155,7 @@ class Metrics(KVConnectorPromMetrics):
             if (gauge, values) in series:
                 continue
             gauge.labels(*values).set(0)
-            # Each weight update starts a new Prometheus series, so remove the old one.
+            # Remove old Prometheus series, so that they do not pile up with each weight update.
             # With Ray or several API servers, Prometheus series cannot be removed, only set to 0.
             if hasattr(gauge, "remove") and "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
                 gauge.remove(*values)

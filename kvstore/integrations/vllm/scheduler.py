@@ -77,18 +77,18 @@ class _Tracked:
     # `on_disk` is the number of matched tokens that were on SSD at the first lookup.
     on_disk: int = 0
     asked_s: float = 0.0
-    # `asked_at` is `num_preemptions` at the last lookup. A later preemption forces a new lookup.
+    # `asked_at` is the request's preemption count at the time of its last lookup.
     asked_at: int = 0
-    # `loaded_at` is `num_preemptions` at the last load, so a later preemption can be detected.
+    # `loaded_at` is the request's preemption count at the time of its last load.
     loaded_at: int = -1
-    # If true, this lookup replaces an expired one. Its result is accepted even if it arrives late.
+    # If true, the lookup was repeated because its result was too old. It is repeated only once.
     renewed: bool = False
     local: int = 0  # `local` is the hit length in vLLM's own prefix cache.
     loaded: int = 0  # `loaded` is the token position at which the last load ended.
-    # `loading` lists the pages of the last load. It is used to count the blocks that fail to load.
+    # `loading` lists the destination pages of the request's last load.
     loading: Sequence[int] = ()
     saved: int = 0  # `saved` is the length of the prefix that is stored or being saved.
-    # `snapshot` is the last token position in the prompt whose recurrent (Mamba) state is saved.
+    # `snapshot` is the position of the last recurrent (Mamba) state saved within the prompt.
     snapshot: int = 0
     last_state: int = 0  # `last_state` is the position of the most recently saved recurrent state.
     # If true, the request's pages may hold KV from replaced weights or a replaced adapter.
@@ -123,7 +123,7 @@ class Scheduler:
         self._request_keys = RequestKeys(vllm_config)
         self._speculation = vllm_config.speculative_config
         self._has_draft = internals.draft_keeps_kv(vllm_config)
-        # `_lookahead` is 1 if vLLM drops each hit's last block, as older releases do for EAGLE.
+        # With EAGLE, older vLLM releases drop the last block of a hit. `_lookahead` is then 1.
         self._lookahead = int(internals.draft_looks_ahead(vllm_config))
         parallel = vllm_config.parallel_config
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
@@ -150,7 +150,7 @@ class Scheduler:
         # If true, vLLM's own prefix cache may hold wrong KV, for example after a weight update.
         self._cache_outdated = False
         self._tracked: dict[str, _Tracked] = {}
-        # Once these requests' lookups finish, any blocks found on SSD are prefetched into DRAM.
+        # These requests are waiting for a lookup. If it finds blocks on SSD, they are prefetched.
         self._asked: dict[str, _Tracked] = {}
         self._prefetches = Prefetches(_log)
         # `_ended` lists finished requests with KV left to save: (request, block tables, end token).
@@ -158,7 +158,7 @@ class Scheduler:
         self._loads: list[Move] = []
         # `_checkpoints` holds the pages into which vLLM writes Mamba checkpoints during this step.
         self._checkpoints: dict[int, tuple[str, int]] = {}
-        # `_copied` holds the destination pages of vLLM's page copies in this step.
+        # vLLM copies KV into these pages during this step.
         self._copied: set[int] = set()
         self._hands_over = False
         self._save_numbers = itertools.count()
@@ -233,7 +233,7 @@ class Scheduler:
             if adapter.digest is not None and awaits:
                 self._end_handover(tracked, _NO_ADAPTER)
             return None if adapter.digest is None else 0, False
-        # If vLLM asks again after a load and has not preempted the request, that load has failed.
+        # After a load, vLLM asks again for one of two reasons: a preemption or a failed load.
         failed = tracked.loaded_at == request.num_preemptions
         if not self._answered(tracked) or (awaits and self._waits(tracked, num_computed)):
             return None, False
@@ -263,7 +263,7 @@ class Scheduler:
     ) -> int:
         """Returns the length of the longest stored prefix from which vLLM can resume, or 0.
 
-        Sometimes vLLM must compute the prompt's last token itself, so the hit must end earlier:
+        In these cases, the hit must exclude the prompt's last token:
 
         - With recurrent state, vLLM would apply that token twice.
         - With a sliding window, the KV needed to recompute it may be gone.
@@ -272,7 +272,7 @@ class Scheduler:
         """
         whole = self.rules.is_plain and not (self._options.sync or self._has_draft)
         limit = tracked.limits.load_end(num_computed, request.num_tokens - (not whole))
-        # Unknown layer types may compute different KV in decode, so do not load generated tokens.
+        # With unknown layer types, load only the prompt: decode KV may differ from prefill KV.
         if not self.rules.saves_answers:
             limit = min(limit, request.num_prompt_tokens)
         tokens = tracked.saved
@@ -299,10 +299,9 @@ class Scheduler:
         return self._cache_outdated
 
     def _answered(self, tracked: _Tracked) -> bool:
-        """Returns whether the result of the request's prefix lookup is ready to use.
+        """Starts a prefix lookup if one is needed, and returns whether it has finished.
 
-        Starts a lookup if there is none yet, or if the last result is out of date. A failed lookup
-        also counts as ready, and leaves `tracked.match` as None.
+        If the lookup failed, `tracked.match` is None.
         """
         if tracked.keys is None or tracked.asked_at != tracked.request.num_preemptions:
             self._ask(tracked)
@@ -320,7 +319,7 @@ class Scheduler:
                 if not tracked.pending.done():
                     return False
                 self._take_match(tracked, tracked.pending)
-        # A match can raise, for example if a newly started node rejects the engine's auth token.
+        # A lookup can fail, for example if a new node rejects the engine's auth token.
         except kvstore.KvstoreError as error:
             self._link.note_match(answered=False, why=str(error))
         tracked.pending = None
@@ -408,11 +407,8 @@ class Scheduler:
             _log.warning("a prompt that another engine has computed is computed again: %s", why)
 
     def _hit_most(self, request: Any) -> int:
-        """Returns the longest possible hit for the request's prompt, in tokens.
-
-        The hit excludes the last token, which vLLM must compute. With EAGLE, vLLM before 0.35
-        recomputes a whole block, so the hit excludes that block.
-        """
+        """Returns the longest possible hit for the request's prompt, in tokens."""
+        # vLLM always computes the last token. With EAGLE, vLLM before 0.35 computes a whole block.
         left = self._unit if self._lookahead else 1
         return max(0, int(request.num_prompt_tokens) - left) // self.rules.step * self.rules.step
 
@@ -421,17 +417,16 @@ class Scheduler:
         return any(group.kind == "state" for _, group in self._link.groups)
 
     def _prompt_hit(self, tracked: _Tracked) -> int:
-        """Returns the length in tokens of the prompt's hit in the store, as of the last lookup."""
+        """Returns how many prompt tokens the last lookup found in the store."""
         if tracked.match is None:
             return 0
         most = self._hit_most(tracked.request)
         return tracked.match.longest(limit=most, lookahead=self._lookahead)
 
     def _namespace(self) -> str:
-        """Returns an id of the namespace and weight version. Engines with equal ids share blocks.
+        """Returns an id for the namespace and weight version. Engines with this id share blocks.
 
-        Returns "" if this engine cannot share blocks. That happens when it runs a node just for
-        itself, or when its weights have changed to an unknown version.
+        Returns "" if this engine's node is private or its weight version is unknown.
         """
         store = self._link.store
         if store is None or self._options.private is not None:
@@ -474,15 +469,14 @@ class Scheduler:
     def disk_tokens(self, request: Any, num_tokens: int) -> int:
         """Returns how many of the loaded tokens were on an SSD.
 
-        The store demotes a prefix's last blocks first, so the tokens on SSD are assumed to be the
-        last ones of the load.
+        These are assumed to be the last tokens, because the end of a prefix moves to SSD first.
         """
         return min(num_tokens, self._tracked[request.request_id].on_disk)
 
     def end(self, request: Any, tables: Sequence[list[int]]) -> dict[str, Any] | None:
         """Stops tracking a request, and returns `kv_transfer_params` for its decode engine, if any.
 
-        The request's saves continue, because the workers wait for them before a page is reused.
+        Its saves may still be running. The workers wait for them before vLLM reuses the pages.
         """
         tracked = self._tracked.pop(request.request_id, None)
         # In a MultiConnector, skip the request's last save: another connector may reuse its pages.
@@ -509,10 +503,10 @@ class Scheduler:
         )
 
     def _unsaved_end(self, tracked: _Tracked) -> int:
-        """Returns the token position at which a finished request's last save must end, or 0.
+        """Returns the end position of a finished request's unsaved KV, or 0 if there is none.
 
-        The final recurrent state may still need saving. So may the last block: when that block was
-        scheduled, its last token may not have been sampled yet, so the block had no key.
+        The final recurrent state may be unsaved. The last block may be too, because a block has no
+        key until all its tokens are sampled.
         """
         if not (self._writes and internals.keeps_answers() and tracked.state is _State.RUNNING):
             return 0
@@ -608,7 +602,7 @@ class Scheduler:
         for tracked, tables, end in ended:
             if tracked.keys is not None and tracked.has_keys and not tracked.outdated:
                 self._plan_rest(plan, tracked, tables, end)
-            # Workers keep a released adapter's hash until the next step, so this save still works.
+            # It is safe to release the adapter now. The workers keep its hash until the next step.
             if tracked.adapter is not None:
                 self._adapters.end(tracked.adapter)
         plan.hands_over = self._hands_over
@@ -618,7 +612,7 @@ class Scheduler:
         """Records that this step computes the request, starting at the token `first`."""
         if tracked.adapter is not None:
             self._adapters.computes(tracked.adapter)
-        # vLLM may have found a hit of its own since the lookup. That KV may come from old weights.
+        # Check again for stale KV, as vLLM may have found a new hit in its own prefix cache.
         starts = tracked.state is _State.STARTING
         if starts and first > tracked.loaded and self._distrusts_hits(tracked):
             tracked.outdated = True
@@ -629,10 +623,10 @@ class Scheduler:
             tracked.outdated = self._cache_outdated = True
 
     def _report_prompt(self, tracked: _Tracked, first: int) -> None:
-        """Reports to the store how many prompt tokens were cached locally, loaded and computed.
+        """Tells the store how many prompt tokens were local hits, store hits and misses.
 
-        This runs in the request's first step, when vLLM has already rolled back any failed load.
-        Tokens that another connector loaded count as cached locally.
+        Another connector's hits count as local. Call this in the request's first step, after vLLM
+        has rolled back any failed load.
         """
         tracked.reported = True
         if (store := self._link.store) is not None:
@@ -664,12 +658,12 @@ class Scheduler:
         """
         name, unit = tracked.request.request_id, self._unit
         # If vLLM recomputes saved tokens, assume that the store has lost them and save them again.
-        # Even a full hit recomputes the last token. The `+ 1` avoids saving its block again.
+        # After a full hit, vLLM recomputes one token. The `+ 1` keeps that from causing a save.
         start = tracked.saved = min(tracked.saved, (first + 1) // unit * unit)
         offers = state.boundary_state_offloads.get(name, [])
         if tracked.limits.save_end(end) // unit * unit <= start and not offers:
             return
-        # The scheduler may not know the last sampled token yet, and then cannot hash its block.
+        # The keys may stop short of `end`, because the newest token may not be known yet.
         keyed = self._extend_keys(tracked, max(end, *(tokens for _, _, tokens in offers), 0))
         keyed = self._save_end(tracked, keyed)
         tracked.saved = max(start, min(end, keyed) // unit * unit)
@@ -681,12 +675,12 @@ class Scheduler:
                 continue
             size, pages = group.block_tokens, tables[table]
             snapshots = [(page, tokens) for of, page, tokens in offers if of == table]
-            # vLLM's cache had a longer hit than the store, so save that hit's recurrent state too.
+            # If vLLM resumes from a recurrent state that the store lacks, save that state too.
             if start < first == tracked.local:
                 snapshots.append((pages[first // size - 1], first))
             for page, tokens in snapshots:
                 block = (tokens - 1) // size
-                # Save only pages that the request still owns, since freed pages may be reused.
+                # Skip pages that this request has freed, since another request may reuse them.
                 own = pages[block : block + 1] == [page] or page in self._copied
                 own |= self._checkpoints.get(page) == (name, tokens - first)
                 if not (own and page and self._is_snapshot(tracked, tokens, keyed)):
@@ -724,13 +718,9 @@ class Scheduler:
         return spans
 
     def _tail_spans(self, tables: Sequence[list[int]], tokens: int) -> list[kvstore.Span]:
-        """Returns the attention pages to save along with a recurrent state taken in mid-block.
+        """Returns the attention pages of the partial block that ends at position `tokens`.
 
-        A later hit that resumes from this state also needs the attention KV of the partial block.
-
-        Later steps may append tokens to the last page while it is being saved. That is safe,
-        because a hit uses only the tokens before the snapshot, and the checksum is computed from
-        the copied bytes.
+        A hit needs these pages to resume from the recurrent state at that position.
         """
         spans: list[kvstore.Span] = []
         for number, (table, group) in enumerate(self._link.groups):
@@ -739,20 +729,21 @@ class Scheduler:
                 end, pages = tokens // group.block_tokens, tables[table]
                 spans += hits.spans_of(number, first, pages[first:end])
                 if tokens % group.block_tokens:
+                    # vLLM may append tokens to this page during the save. A hit ignores them.
+                    # The page's checksum stays valid, because it is computed from the copy.
                     spans += hits.spans_of(number, end, pages[end : end + 1])
         return spans
 
     def _is_snapshot(self, tracked: _Tracked, tokens: int, keyed: int) -> bool:
         """Returns whether to save the recurrent state at position `tokens`.
 
-        A state is saved only at a position where a later hit can end. It also needs a block key,
-        and only the first `keyed` tokens have been hashed.
+        A later hit must be able to end there. `keyed` is the number of tokens hashed so far.
         """
         if tokens % self._unit:
             keyed = self._save_end(tracked, len(tracked.tails or ()) * self.rules.step)
         if tokens % self.rules.step or tokens > keyed or tokens == tracked.loaded:
             return False
-        # With speculative decoding, skip states after the prompt: they may include rejected tokens.
+        # Speculative decoding may leave rejected tokens in a state, so save only prompt states.
         return self._speculation is None or tokens < tracked.request.num_prompt_tokens
 
     def _plan_rest(
@@ -760,7 +751,7 @@ class Scheduler:
     ) -> None:
         """Schedules the last save of a finished request, up to token position `end`.
 
-        vLLM has already freed the request's pages, so any page that has left its cache is skipped.
+        The request has already freed its pages. Only those still in vLLM's prefix cache are saved.
         """
         if self._save_end(tracked, self._extend_keys(tracked, end)) < end:
             return
@@ -802,7 +793,7 @@ class Scheduler:
             keys = hits.with_tail(keys, tracked.tails[tail - 1 : tail], units * self._unit // size)
         node = tracked.handover.node or self._options.node
         ticket = tracked.adapter.ticket if tracked.adapter else 0
-        # In a MultiConnector, the router decides whether kvstore carries KV from prefill to decode.
+        # In a MultiConnector, send KV to the decode engine only if the router has chosen kvstore.
         self._hands_over |= tracked.handover.announces and (self.alone or tracked.handover.directed)
         return Move(tracked.request.request_id, keys, spans, node, ticket, tokens=tokens)
 
@@ -822,10 +813,9 @@ class Scheduler:
                     self.events.on_save_end(number, stored=all(answers))
 
     def on_failed_loads(self, requests: Collection[str], pages: Collection[int]) -> None:
-        """Reports to the store's hit statistics how many matched blocks failed to load.
+        """Tells the store how many blocks failed to load, for its hit statistics.
 
-        vLLM names either the failed requests or the failed pages. All blocks after a request's
-        first failed page count as failed too, because vLLM recomputes them.
+        If one block fails, the request's later blocks count too, because vLLM recomputes them.
         """
         store = self._link.store
         if store is None or not (requests or pages):

@@ -18,8 +18,8 @@ from kvstore.integrations.vllm import internals, variables
 class Settings:
     """Groups the fields of one vLLM config class by how they affect the KV.
 
-    Each attribute is a space-separated list of field names. Engines can share blocks even if their
-    `inert`, `tested` or `reasoned` fields differ, because those change the KV by rounding at most.
+    Each attribute is a space-separated list of field names. The fields in `inert`, `tested` and
+    `reasoned` affect at most rounding, so engines need not agree on them.
     """
 
     # These settings are either part of the block keys already, or rejected by the connector.
@@ -28,7 +28,7 @@ class Settings:
     inert: str  # No code that computes KV reads these fields.
     # A test verifies that each of these settings leaves the KV unchanged.
     tested: str = ""
-    # These fields cannot be tested on a CPU, so comments explain why they leave the KV unchanged.
+    # These fields cannot be tested on a CPU. Instead, a comment explains why each is harmless.
     reasoned: str = ""
     separating: str = ""  # Non-default values of these fields are hashed into the namespace.
 
@@ -65,7 +65,7 @@ SETTINGS: Final = {
         "sleep_mode_offload_cudagraph sleep_preserve_parameter_names spec_target_max_model_len "
         "tokenizer tokenizer_mode tokenizer_revision use_fp64_gumbel "
         "word_embeddings_untied_by_checkpoint",
-        # keys.py hashes `max_model_len` and `generation_config` when they affect the model's KV.
+        # `max_model_len` and `generation_config` affect some models' KV. keys.py handles those.
         tested="convert enable_prompt_embeds generation_config max_model_len "
         "override_generation_config pooler_config runner seed",
         # CUDA graphs and cascade attention change the KV by rounding at most.
@@ -85,7 +85,7 @@ SETTINGS: Final = {
         "user_specified_block_size user_specified_mamba_block_size",
         tested="enable_prefix_caching prefix_match_unit",
         # Fast prefill leaves the KV unchanged, because it only skips layers that write no KV.
-        # vLLM refuses to run fast prefill with EAGLE, so the draft model's KV is safe too.
+        # Fast prefill cannot affect EAGLE's KV, because vLLM refuses to combine the two.
         reasoned="kv_sharing_fast_prefill",
         separating="sliding_window_cache_dtype",
     ),
@@ -103,9 +103,9 @@ SETTINGS: Final = {
             "indexer_tp_shard_min_rows minimax_m3_indexer_cp sparse_mla_prefill_workspace_factor "
             "sparse_mla_shard_q sparse_mla_shard_q_min_tokens sparse_mla_shard_q_mode "
             "tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph "
-            # These settings affect precision no more than switching to another GPU model would.
+            # These settings cause only small numerical differences, as a different GPU would.
             "disable_flashinfer_q_quantization indexer_logits_dtype indexer_sparse_logits "
-            # Engines need not agree on this flag, because some backends quantise queries anyway.
+            # This flag can be ignored, because some backends quantise queries even without it.
             "use_prefill_query_quantization"
         ),
         separating="use_non_causal",
@@ -115,7 +115,7 @@ SETTINGS: Final = {
         "lora_dtype target_modules",
         inert="default_mm_loras max_cpu_loras max_lora_cls_labels",
         tested="max_lora_rank max_loras",
-        # LoRA buffer sizes and the splitting of matmuls change the KV by rounding at most.
+        # These settings resize LoRA buffers or split matmuls, which only affects rounding.
         reasoned="fully_sharded_loras max_expert_lora_rank specialize_active_lora "
         "split_k_reduction",
         separating="enable_embedding_modules",
@@ -138,7 +138,7 @@ SETTINGS: Final = {
     ),
 }
 
-# These MoE backends quantise weights or activations further than the checkpoint specifies.
+# These MoE backends change the KV, because they apply extra quantisation to weights or activations.
 _QUANTISING_MOE_BACKENDS: Final = (
     "aiter_flydsl_mxfp4_bf16",
     "aiter_triton_mxfp4_mxfp4",

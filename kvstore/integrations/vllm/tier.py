@@ -97,7 +97,7 @@ class KvstoreTier(_Base):
             capacities = self._capacities()
         store = self._options.connection.connect(spec)
         self._described = self._options.connection.describe(spec, facts)
-        # A hit needs every KV group. Use LRU, as the adaptive policy might evict just one of them.
+        # A hit needs all KV groups. LRU evicts them together, but the adaptive policy may not.
         if len(offloading.groups) > 1:
             store._native.evict_by_lru()
         rows = np.asarray(offloading.rows).view(np.uint8)
@@ -188,14 +188,14 @@ class KvstoreTier(_Base):
 
     def lookup(self, key: bytes, req_context: Any) -> Any:
         chunks, tracked = self._chunks, self._tracked.get(req_context.req_id)
-        # An unknown request comes from another engine, whose weights may differ, so report a miss.
+        # Report a miss for another engine's request, because that engine may have other weights.
         if tracked is None:
             return _Lookup.MISS
         return _RESULTS[chunks.lookup(tracked.lookups, key)]
 
     def on_schedule_end(self, context: Any) -> None:
         self._chunks.flush()
-        # A preempted request may have saved more chunks, so its earlier lookup is out of date.
+        # Forget a preempted request's lookups, because it may have saved more chunks since then.
         for name in context.preempted_req_ids:
             if (tracked := self._tracked.get(name)) is not None:
                 tracked.lookups = Lookups(tracked.lookups.salt)
@@ -216,7 +216,7 @@ class KvstoreTier(_Base):
     def submit_store(self, job_metadata: Any) -> None:
         job, tracked = job_metadata, self._tracked[job_metadata.req_context.req_id]
         if tracked.outdated:
-            # This request's KV may come from old weights, and vLLM's CPU tier now holds a copy.
+            # vLLM has copied this request's KV to its CPU tier, so that tier may now be stale too.
             self._distrust_caches()
             self._warnings.say("outdated", self._why_outdated())
         # Skip the save if `max_offload_tokens` is malformed, which vLLM does not check.
@@ -277,9 +277,9 @@ class KvstoreTier(_Base):
 def _chains_of(
     group: Any, by_end: dict[int, tuple[bytes, int]], hashes: list[bytes]
 ) -> Iterator[Chain]:
-    """Splits one KV group's chunks wherever there is a gap, and yields a `Chain` for each piece.
+    """Yields a `Chain` for each run of consecutive chunks in one KV group.
 
-    `by_end` maps each chunk's end position in tokens to its key and its index in vLLM's CPU tier.
+    `by_end` maps a chunk's end position in tokens to (key, index in vLLM's CPU tier).
     """
     size, step = group.tokens_per_chunk, group.hashes_per_chunk
     whole = runs_of(sorted(end // size - 1 for end in by_end if end % size == 0))

@@ -39,7 +39,7 @@ SEPARATING: Final = variable_names(
 # With the values listed here, these variables only select a kernel, so the KV can be shared.
 NEUTRAL_VALUES: Final = {"VLLM_XPU_INC_WNA16_BACKEND": ("ark", "w4a16")}
 
-# Build options, paths, addresses, logging, limits and equivalent kernels do not change the KV.
+# These variables do not change the KV. They control things like paths, logging and kernel choice.
 # DEEPEPLL_NVFP4_DISPATCH only moves a quantisation step elsewhere, so the KV stays the same.
 NEUTRAL: Final = variable_names(
     "VLLM_",

@@ -49,7 +49,7 @@ class WeightVersion:
         self._run, self._fixed, self._on_change = run, fixed, on_change
         self.salt = b""
         self.named = False  # If true, the salt comes from a weight version that a trainer set.
-        # If true, vLLM's encoder cache holds outputs from before the current weight version.
+        # If true, vLLM's encoder cache holds outputs that were computed with old weights.
         self.encoder_outdated = False
 
     def forget(self, why: str) -> None:
@@ -72,10 +72,9 @@ class WeightVersion:
         self._on_change()
 
     def name(self, version: object, *, encoder_cached: bool) -> None:
-        """Switches block keys to the weight version that a trainer has just set.
+        """Derives a new key salt from the training run's name and the weight `version`.
 
-        Engines with the same training run and version then share KV. Does nothing without the "run"
-        option, which names the training run.
+        Engines with the same run and version then share KV. Does nothing without the "run" option.
         """
         if not self._run:
             return

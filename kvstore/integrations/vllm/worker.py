@@ -34,7 +34,7 @@ from kvstore.integrations.vllm.settings import separating_variables
 from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")
-# A step with nothing to compute waits this long for a load. A longer wait would delay new requests.
+# An idle step waits up to this long for a load to finish. Waiting longer would delay new requests.
 _IDLE_WAIT_S: Final = 0.005
 
 
@@ -52,11 +52,11 @@ class Worker:
     def __init__(self, vllm_config: Any, kv_cache_config: Any, options: Options) -> None:
         self._config, self._options = vllm_config, options
         if current_platform.is_cpu():
-            # Ask Linux to enable AMX, because vLLM's CPU attention uses it without asking.
+            # vLLM's CPU attention uses AMX instructions, but does not enable them first.
             # Without this call, attention could crash with SIGILL when a cache hit skips prefill.
             torch.cpu._init_amx()
         self._num_pages = kv_cache_config.num_blocks
-        # List the layers now. vLLM later adds layers that reuse another's KV and need no saving.
+        # List the layers now, before vLLM adds the KV-sharing layers. Those have no KV to save.
         self._layers = layers_by_spec(kv_cache_config)
         self._variables = separating_variables()
         self._groups: list[HeldGroup] = []
@@ -71,16 +71,16 @@ class Worker:
         self._pins = (0, 0, 0)
         self._cache: kvstore.GroupCache | None = None
         # `_others` loads KV saved by engines that divide the model into different pipeline stages.
-        # The caches in `_others` need no polling, because `_cache` tracks their loads too.
+        # Polling `_cache` also returns the finished loads of `_others`.
         self._others: list[tuple[kvstore.Store, kvstore.GroupCache]] = []
         self._report = Report([], [])
         # The loads of these requests have finished, whether or not they succeeded.
         self._loaded: set[str] = set()
         self._failed_loads: set[str] = set()
         self._failed_pages: set[int] = set()
-        # These requests skip this step's save, as their KV may be wrong (say, after a failed load).
+        # These requests save nothing in this step, because their KV may be wrong.
         self._spoiled: set[str] = set()
-        # `_handled` is any exception from before this step. Only a new exception cancels the saves.
+        # If the step began inside an `except` block, `_handled` is that block's exception.
         self._handled: BaseException | None = None
         self._stats = Stats()
         self._warnings = Throttle()
@@ -89,7 +89,7 @@ class Worker:
         self.layers = StepLayers()
         self.adapters = WorkerAdapters()
         self._loading: list[Move] = []  # These loads run layer by layer in the current step.
-        # For each layer-wise save, `_saving` holds None or the error that kept it from starting.
+        # `_saving` maps each layer-wise save to None if it has started, or else to its error.
         self._saving: dict[int, Exception | None] | None = None
 
     def register(self, kv_caches: dict[str, torch.Tensor]) -> None:
@@ -107,8 +107,7 @@ class Worker:
     def pin(self) -> None:
         """Page-locks the local node's memory during startup, so that the GPU can copy directly.
 
-        Does nothing if the engine runs a node just for itself. Such a node starts later, and
-        allocates memory only as blocks arrive.
+        Skips the engine's private node, which starts later and allocates its memory on demand.
         """
         if self._options.private is None and self._groups:
             _show_library_log()
@@ -132,7 +131,7 @@ class Worker:
         self.fence(plan.fresh)
 
     def pause(self) -> None:
-        """Waits for all transfers, since vLLM may unmap or write any page before the next step."""
+        """Waits for all transfers. While paused, vLLM may unmap or overwrite any page."""
         self._queued.add(None, computes=False)
         self.fence(None)
 
@@ -210,7 +209,7 @@ class Worker:
         return len(self._groups) == 1 and own
 
     def _end_layer_loads(self) -> None:
-        """Finishes the layer-wise loads. Call it after the forward pass and before saves commit."""
+        """Finishes layer-wise loads. Call it after the forward pass, before committing saves."""
         loads, self._loading = self._loading, []
         if loads and not self.layers.end_loads():
             _log.warning(
@@ -224,7 +223,7 @@ class Worker:
     def _wait_for(self, loads: list[Move]) -> set[str]:
         """Waits for synchronous loads, and returns the requests whose load failed on any rank.
 
-        A failure on one rank corrupts the KV that all ranks go on to compute.
+        TP ranks exchange activations, so one rank's failed load corrupts the new KV on every rank.
         """
         self.fence([page for move in loads for page in move.pages()])
         self._drain()
@@ -288,7 +287,7 @@ class Worker:
                 self._stats.add("saves_failed", self._end_save(number, stored=False))
 
     def _end_save(self, number: int, *, stored: bool | None) -> bool:
-        """Queues a save's result for the scheduler. Returns False if that was done before."""
+        """Adds a save's result to the next report. Returns False if it was already reported."""
         if unreported := number in self._unreported:
             self._unreported.remove(number)
             self._report.saves.append((number, stored))
