@@ -146,9 +146,8 @@ class Dispatcher:
     ) -> None:
         """Runs the prefill of a disaggregated request, and stores the result in `context`.
 
-        The prefill engine gets a modified request that asks for one token. A 4xx error may be due
-        to that change, so the client does not see it. The decode engine then gets the original
-        request.
+        The request is rewritten to ask for only one token. If the prefill engine returns a 4xx
+        error, the rewrite may be the cause. The original request then goes to the decode engine.
         """
         node, path = "", context.request.path
         if decode.identity is not None:
@@ -286,10 +285,9 @@ class Dispatcher:
     def _waited_in_vain(
         self, context: RequestContext, decision: Decision, engine: Engine, flight: Flight
     ) -> bool:
-        """Returns whether the response was already late when its client disconnected. If so, the
-        engine may have stalled.
+        """Returns whether the first token is overdue. Call this when a client disconnects.
 
-        Requests with media never count as late, because a slow download could explain the delay.
+        Returns False for a request with media, because a slow download could explain the delay.
         """
         due_s, view = flight.due_s, decision.outlook
         if not flight.timed:

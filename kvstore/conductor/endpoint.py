@@ -110,7 +110,7 @@ class Endpoint:
 
     def __init__(self, url: str, session: ClientSession) -> None:
         self._url, self._session = url.rstrip("/"), session
-        # `_waiting` has one future per unanswered request. Completing a future aborts its request.
+        # Each unanswered request has a future here. To abort the request, set the future's result.
         self._waiting: set[asyncio.Future[EngineFailed]] = set()
         # `_recallable` has the requests to retry elsewhere if this engine enters sleep mode.
         # Each value in `_recallable` is a request's (sequence number, model name).
@@ -133,9 +133,8 @@ class Endpoint:
     ) -> tuple[ClientResponse, bytes]:
         """Sends a request, and returns the response and its first bytes. Raises EngineFailed.
 
-        The response stays open until `stack` closes. `recall_for` is the request's model name. If
-        this engine enters sleep mode, the request moves to another engine with that model. Pass
-        None to keep the request here.
+        The response stays open until `stack` closes. To let `recall` abort the request, pass its
+        model name as `recall_for`.
         """
         begun = asyncio.ensure_future(self._first_bytes(stack, request, body))
         ended: asyncio.Future[EngineFailed] = asyncio.get_running_loop().create_future()
@@ -168,14 +167,12 @@ class Endpoint:
         return upstream, first
 
     def recall(self, since: int, served_elsewhere: Callable[[str], bool]) -> None:
-        """Aborts unanswered requests after the engine has entered sleep mode, so that other engines
-        can serve them.
+        """Aborts the requests that are stuck at this sleeping engine, so that they can be retried.
 
-        Requests are numbered as they are sent. Those numbered below `since` went out while the
-        engine was still awake, and are left alone.
+        Requests with a sequence number below `since` are kept, because they were sent while the
+        engine was awake.
         """
         for ended, (number, model) in self._recallable.items():
-            # A request keeps waiting here if no other engine serves its model.
             if number >= since and not ended.done() and served_elsewhere(model):
                 ended.set_result(EngineFailed(Failure.RECALLED, "it sleeps"))
 
@@ -185,7 +182,7 @@ class Endpoint:
         asked = self._session.request(
             request.method,
             self._url + request.raw_path,
-            # BytesIO makes aiohttp send a large body in chunks.
+            # Wrap the body in BytesIO, so that aiohttp does not write it all at once.
             data=io.BytesIO(body) if body else None,
             headers=self._marked(forwarded(request)),
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
@@ -229,7 +226,7 @@ class Endpoint:
                 self._url + path, headers=self._marked(headers), timeout=ClientTimeout(PAGE_S)
             ) as answer:
                 return Page(answer.status, await answer.read(), headers_of(answer))
-        except TROUBLE:  # Do not blame the engine here. The periodic health check does that.
+        except TROUBLE:  # If the engine is down, the periodic health check will notice.
             return Page(0)
 
     async def tokenize(
@@ -257,12 +254,10 @@ class Endpoint:
         return await self._tokens_by("/tokenize", "tokens", body, credentials)
 
     async def _can_render(self, credentials: Headers) -> bool:
-        """Returns whether the engine has vLLM's /render routes.
-
-        One vLLM flag enables all of these routes, so only one is tested. The route accepts only
-        POST, so status 405 in reply to a GET shows that it exists.
-        """
+        """Returns whether the engine has vLLM's /render routes."""
         if time.monotonic() >= self._renders_known_until_s:
+            # One vLLM flag enables all /render routes, so it is enough to test one.
+            # If this POST-only route exists, a GET returns status 405.
             status = (await self.get("/v1/messages/render", credentials)).status
             if status in (0, HTTPStatus.UNAUTHORIZED):
                 return False
@@ -291,9 +286,10 @@ class Endpoint:
     async def probe(self, late_s: float, on_late: Callable[[], None]) -> None:
         """Checks the engine's /health, and raises EngineFailed if the check fails.
 
-        Calls `on_late` after `late_s` seconds without a reply. If the engine hangs, all its open
-        requests are aborted. A refused connection aborts nothing, because the open requests may
-        still finish.
+        Calls `on_late` after `late_s` seconds without a reply.
+
+        Open requests are aborted only if the engine hangs. After other failures, they may still
+        finish.
         """
         signs, asked = self._signs, asyncio.ensure_future(self._health())
         try:
@@ -338,8 +334,8 @@ class Endpoint:
 async def finishes_within(task: asyncio.Future[Any], limit_s: float) -> bool:
     """Waits up to `limit_s` for `task`, and returns whether it is done.
 
-    The wait consists of several short timeouts. With one long timeout, a stall of the conductor's
-    own event loop could make a healthy engine look late.
+    If the conductor's event loop stalls, a timeout can expire although the engine has replied. The
+    wait is therefore split into short steps, and a stall uses up only one of them.
     """
     for _ in range(WAIT_STEPS):
         if task.done():

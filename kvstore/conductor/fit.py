@@ -83,8 +83,8 @@ def factors_of(
 ) -> list[float]:
     """Returns a non-negative least-squares coefficient for each term.
 
-    The fit minimises relative errors: each residual is divided by the measured time, or by `units`
-    if given. `rcond` is passed to `numpy.linalg.lstsq`, to cope with nearly collinear terms.
+    The fit minimises relative errors. Each residual is divided by `units`, which defaults to
+    `seconds`.
     """
     units = seconds if units is None else units
     columns = np.stack(terms, axis=1) / units[:, None]

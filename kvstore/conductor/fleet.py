@@ -35,7 +35,7 @@ from kvstore.conductor.scrape import (
 from kvstore.daemon.log import Log
 
 WATCH_S: Final = 2.0  # `WATCH_S` is the interval for health checks and for discovering engines.
-# A failed request can trigger a health check, so checks are kept at least REPROBE_S seconds apart.
+# An engine's health checks are at least this far apart, even if many requests fail at once.
 REPROBE_S: Final = 0.05
 # An engine that has been down or removed for this long is assumed to have lost its prefix cache.
 FORGET_S: Final = 300.0
@@ -43,7 +43,7 @@ FORGET_S: Final = 300.0
 GREET_S: Final = 1.0
 # A request for an unknown model refetches /v1/models, but at most once in ASK_AGAIN_S seconds.
 ASK_AGAIN_S: Final = 1.0
-# If /v1/models needs an API key, the conductor borrows a client's key every LOCKED_S seconds.
+# If /v1/models needs an API key, the list is refreshed this often with a key from a client.
 LOCKED_S: Final = 10.0
 # `LOGGED` has the level and message to log when an engine stalls, sleeps or goes down.
 LOGGED: Final = {
@@ -75,7 +75,7 @@ class Engine:
     scrapes_begun: int = 0
     # `scrape_applied` is the sequence number of the newest metrics scrape that has finished.
     scrape_applied: int = 0
-    # `sent_while_awake` counts the requests that were sent before the engine was last seen awake.
+    # This was the value of `endpoint.sent` when the engine was last known to be awake.
     sent_while_awake: int = 0
     # Setting `suspected` makes the conductor check the engine's health at once.
     suspected: asyncio.Event = field(default_factory=asyncio.Event)
@@ -84,8 +84,8 @@ class Engine:
     sent_s: float = -math.inf  # `sent_s` is when the conductor last sent the engine a request.
     # `generating_s` is when the engine's metrics last showed newly generated tokens.
     generating_s: float = -math.inf
-    # Routing avoids decode engines that recently could not load this prefill engine's KV.
-    # `failed_handover_s` has the time of the last failed KV transfer to each kind of decode engine.
+    # `failed_handover_s` says when a decode engine last failed to load this engine's KV.
+    # The dict's key is (the request's URL path, the decode engine's namespaces).
     failed_handover_s: dict[tuple[str, tuple[bytes, ...]], float] = field(default_factory=dict)
     # `warned_s` is when the conductor last logged a warning about this prefill engine.
     warned_s: float = -math.inf
@@ -151,11 +151,10 @@ class Fleet:
                 task.cancel()
 
     async def serving(self, model: str, credentials: Headers) -> list[Engine]:
-        """Returns the engines whose /v1/models lists `model`.
+        """Returns the engines that may be able to serve `model`.
 
-        If there are none, returns the engines whose models are still unknown, or else all engines.
-        The request is still worth sending: the model may be a LoRA adapter that loads on demand.
-        Otherwise, the client gets the engine's own error message.
+        If no engine lists the model, it could still be a LoRA adapter that loads on demand. Other
+        engines are then returned, preferably those whose model list is unknown.
         """
         now = self._clock()
         known = any(model in (each.models or ()) for each in self.engines)
@@ -217,7 +216,7 @@ class Fleet:
             errors = engine.health.errors if retried else 0
             state = self.state(engine)
             # A stalled engine gets an occasional request, to test whether it produces tokens again.
-            # Callers pass `trial=False` if they cannot see whether their request produces a token.
+            # Only a token proves recovery, so callers that do not see tokens pass `trial=False`.
             rank = State.STALLED if state is State.ON_TRIAL and not trial else state.rank
             return not rank.up, engine.role == avoid, rank, errors
 
@@ -310,10 +309,10 @@ class Fleet:
                 await self.scrape(engine)
             except EngineFailed as error:
                 # If the conductor itself is out of sockets or memory, the engine is not to blame.
-                # Connecting over IPv6 from a host without IPv6 also gives the "out of ports" error.
+                # An unusable IPv6 address gives the same error as running out of ports.
                 # An engine that has never passed a health check is marked down, whatever the error.
                 if error.kind is not Failure.SHORTAGE or engine.passed_s == math.inf:
-                    # A restart may add routes such as /is_sleeping, so forget which were missing.
+                    # The engine may restart with new routes, such as /is_sleeping. Try them again.
                     engine.sleep_pages = SLEEP_PAGES
                     self.observe(engine, Event.FAILED, str(error))
             except Exception as error:  # An uncaught error would end this monitoring task silently.
@@ -333,7 +332,7 @@ class Fleet:
             self.forget_cache(engine)
         engine.passed_s = now
         self.observe(engine, Event.PROBE_PASSED)
-        # A sleeping engine also passes its health check, so mark it as asleep again.
+        # Passing a health check does not mean that the engine is awake.
         if engine.says_asleep:
             self.observe(engine, Event.SLEEPS)
         if engine.queue.overdue(now):
@@ -373,24 +372,19 @@ class Fleet:
             self.observe(engine, Event.AWAKE)
 
     async def _paused(self, engine: Engine) -> bool | None:
-        """Returns whether the engine reports being asleep or paused, or None if that is unknown.
-
-        A status route that the engine lacks is not requested again, to keep 404s out of its log.
-        """
+        """Returns whether the engine reports being asleep or paused, or None if that is unknown."""
         paths = engine.sleep_pages
         pages = dict(
             zip(paths, await asyncio.gather(*map(engine.endpoint.get, paths)), strict=True)
         )
         silent = [path for path, page in pages.items() if not 0 < page.status < 500]
         said = {path: read_sleep_page(path, page.body) for path, page in pages.items()}
+        # Stop polling unsupported routes, to keep 404 errors out of the engine's log.
         engine.sleep_pages = [path for path in paths if path in silent or said[path] is not None]
         return True if any(said.values()) else None if silent else False
 
     def _sleeps(self, engine: Engine) -> None:
-        """Marks an engine as asleep, and retries its newest unanswered requests on other engines.
-
-        A request keeps waiting here if no healthy engine serves its model.
-        """
+        """Marks an engine as asleep, and moves its stuck requests to other engines if possible."""
 
         def served_elsewhere(model: str) -> bool:
             return any(self.state(each) is State.HEALTHY for each in self._known_to_serve(model))

@@ -20,7 +20,7 @@ DOWN_S: Final = 10.0  # An engine stays down for at least this long after its la
 TRIAL_S: Final = 60.0
 # An engine is marked down after it fails this many valid requests in a row.
 STRIKES_MAX: Final = 3
-# An engine counts as stalled after 3 clients in a row give up waiting for an overdue first token.
+# If this many clients in a row give up on a late response, the engine is marked as stalled.
 ABANDONED_MAX: Final = 3
 
 
@@ -38,8 +38,9 @@ class State(IntEnum):
 
     @property
     def rank(self) -> State:
-        """Returns the state to use when ranking engines for a request. A stalled engine that is due
-        for a recovery test ranks as healthy, so that it gets a request.
+        """Returns the state that is used to rank the engine for routing.
+
+        ON_TRIAL ranks as HEALTHY, because the engine needs a request to show that it has recovered.
         """
         return State.HEALTHY if self is State.ON_TRIAL else self
 
@@ -116,10 +117,9 @@ class Health:
         self.errors += 1
 
     def count_strike(self) -> bool:
-        """Blames this engine for a failed request that another engine then served.
+        """Records that a request failed on this engine but succeeded on another.
 
-        Returns True after STRIKES_MAX such failures in a row. The caller should then mark this
-        engine as down.
+        Returns True if the caller should now mark this engine as down.
         """
         self._strikes = min(self._strikes + 1, self.errors)
         return self._strikes >= STRIKES_MAX

@@ -29,7 +29,7 @@ from kvstore.paged.groups import shard_keys
 from kvstore.spec import BlockSpec
 from kvstore.tokens import Token
 
-# If the master takes longer than ANSWER_S to match a prefix, the request is routed without it.
+# Routing waits at most this long for the master to answer a prefix lookup.
 ANSWER_S: Final = 0.25
 LOOK_S: Final = 5.0  # The lists of nodes and namespaces are refreshed at this interval.
 LOOK_MOST_S: Final = 1.0
@@ -48,16 +48,16 @@ class Held:
 
     # `beside` maps each engine to the number of prompt tokens cached on its local store node.
     beside: dict[Identity, int] = field(default_factory=dict)
-    # `anywhere` is the number of prompt tokens that every engine could load from some store node.
+    # Every engine can load at least this many of the prompt's tokens from the cluster.
     anywhere: int = 0
 
 
 class Holders:
     """Looks up and replicates prefixes through the master. Must be created on an event loop.
 
-    `master` lists the masters' gRPC addresses, separated by commas, and `ca` is their CA
-    certificate. `world_size` is the tensor-parallel size of engines that do not report one. Master
-    outages are logged.
+    master: the masters' gRPC addresses, separated by commas.
+    ca: the masters' CA certificate file.
+    world_size: the TP size to assume if an engine does not report its own.
     """
 
     def __init__(
@@ -136,9 +136,7 @@ class Holders:
                 await self.look()
 
     def _leave(self, index: int | None = None) -> None:
-        """Fails over to another master. Prefix lookups are skipped until the new master's node list
-        has been fetched.
-        """
+        """Fails over to another master, and forgets the old master's list of nodes."""
         self._masters.fail_over(index)
         self._nodes, self._answers = [], False
 
@@ -173,8 +171,7 @@ class Holders:
     async def find(self, engines: Sequence[Identity | None], tokens: Any) -> Held:
         """Asks the master how much of a prompt the engines could load from the store.
 
-        The result is empty if the master does not answer. It is also empty if the conductor
-        switches masters during the call, because each master numbers the nodes differently.
+        The result is empty if the master does not answer, or if a failover happens during the call.
         """
         if not self._nodes:
             return Held()
@@ -184,7 +181,7 @@ class Holders:
                 "no engine names a namespace, routing by history. Engines need the kvstore "
                 "connector with the master's address, and their metrics on"
             )
-        # Block keys cannot be computed for any of the engines, so skip the lookup.
+        # Block keys can be computed only for engines with a known namespace.
         if not known:
             return Held()
         self._name_strays(known)
@@ -196,7 +193,7 @@ class Holders:
             found = await asyncio.gather(*(self._match(stub, s, tokens) for s in kinds.values()))
         except TROUBLE as error:
             self._lose(stub, error)
-        # Each master numbers the nodes differently, so drop a reply from before a master failover.
+        # After a failover, drop the old master's reply. Its node numbers are no longer valid.
         if stub is not self._masters.stub:
             return Held()
         self._report("")
@@ -209,11 +206,8 @@ class Holders:
         return Held(beside, min(max(each.values(), default=0) for each in found))
 
     def _sources(self, engine: Identity, engines: Sequence[Identity | None]) -> list[Identity]:
-        """Returns the namespaces that `engine` can load blocks from, each with its KV layout.
-
-        Block keys depend on the KV layout of the engine that wrote the blocks. If no writer is
-        known, the layout of `engine` is assumed. Namespaces unknown to the master are skipped.
-        """
+        """Returns the namespaces that `engine` can load blocks from, each with its KV layout."""
+        # Block keys depend on the writer's KV layout. If it is unknown, use this engine's layout.
         writers = {each.namespace: each for each in (*engines, engine) if each}
         return [
             writers.get(name) or Identity(name, "", "", engine.groups[:1])

@@ -49,8 +49,8 @@ UNKNOWN: Final = CostModel(
 def prefill_terms(tokens: int, cached: int, copied: int, steps: int = 0) -> list[float]:
     """Returns the regression features that predict the duration of one prefill.
 
-    A non-streamed request can only be timed as a whole, including its decode steps. `steps` is the
-    number of those steps.
+    For a non-streamed request, the measured time also includes decoding. `steps` is then the number
+    of decode steps.
     """
     return [1, tokens, tokens - cached, tokens * tokens - cached * cached, copied, steps]
 

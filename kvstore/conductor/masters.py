@@ -26,9 +26,8 @@ OWN_CONNECTION: Final = (("grpc.use_local_subchannel_pool", 1),)
 class Masters:
     """Keeps a gRPC connection to one of the cluster's masters, and can fail over to another.
 
-    `ca` is the masters' CA certificate file, or None for plaintext. A bad file raises
-    InvalidArgument. After a failover, the old connection stays open for `call_s` seconds. No call
-    may have a longer timeout than that.
+    ca: the masters' CA certificate file, or None for plaintext. A bad file raises InvalidArgument.
+    call_s: the longest timeout that a gRPC call may use.
     """
 
     def __init__(self, addresses: Sequence[str], ca: Path | None, call_s: float, log: Log) -> None:

@@ -44,10 +44,10 @@ class Planner:
             for each in engines
             if each.identity in prompt.held.beside
         }
-        # On a retry after a successful prefill, the whole prompt's KV is already saved.
+        # If an earlier attempt finished the prefill, any engine can load the whole prompt's KV.
         if context.transfer_params is not None:
             held = {each.number: len(prompt.tokens) // size for each in engines}
-        # Predictions can be wrong, so idle engines reject only prompts that can never meet the SLO.
+        # Predictions can be wrong. If all engines are idle, admit any prompt that may meet the SLO.
         loaded = any(each.queue.flights or each.queue.others_running for each in engines)
         may_refuse = not context.attempts and (loaded or bool(self.why_never(prompt)))
         return Outlook(
@@ -89,28 +89,28 @@ class Planner:
 
         if all(feeders_of(each) == prefill for each in decode):
             return prefill, decode
-        # A failed KV transfer means a second prefill, so avoid engine pairs that just failed.
+        # Avoid engine pairs whose KV transfer recently failed. Each failure wastes a prefill.
         alike = [each for each in decode if each.readable == decode[0].readable]
         return (feeders, alike) if (feeders := feeders_of(alike[0])) else (alike, [])
 
     def why_never(self, prompt: ParsedPrompt, cached: int = 0) -> str:
         """Checks whether a prompt would miss a latency SLO even on an idle engine.
 
-        Returns the reason, or "" if the prompt may meet the SLOs. Media tokens are left out,
-        because their count is too rough to justify a permanent rejection.
+        Returns the reason if so, and "" otherwise.
         """
+        # The number of media tokens is only a guess, so it must not cause a permanent rejection.
         tokens = len(prompt.tokens) - prompt.media_tokens
         return self.why_never_for(prompt.base_model, tokens, min(cached, tokens))
 
     def why_never_for(self, model: str, tokens: int, cached: int = 0) -> str:
-        """Returns why a prompt of this length can never meet the latency SLOs, or "" if it may.
+        """Checks whether a prompt of this length would miss a latency SLO even on an idle engine.
 
-        The client will be told not to retry, so one prediction is not enough. Both the user's cost
-        model and the learned one must predict a miss. If the user gave no cost model, returns "".
+        Returns the reason if so, and "" otherwise.
         """
         given = self._options.cost
         if given is None or self._options.admission == "none":
             return ""
+        # This rejection is permanent, so the user's cost model and the learned one must agree.
         return why_unattainable(self._objectives, given, tokens, cached) and why_unattainable(
             self._objectives, self.learners[model].cost(), tokens, cached
         )

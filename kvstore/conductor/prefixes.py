@@ -12,8 +12,8 @@ from collections.abc import Hashable, Sequence
 class Prefixes:
     """Maps each block key to a bitmask of the instances that cache the block.
 
-    One pass over a prompt's keys therefore matches it against all instances. Beyond `keys_max`
-    keys, the least recently added ones are dropped; 0 means no limit.
+    The map holds up to `keys_max` keys (0 means unlimited). When full, it drops the least recently
+    added key.
     """
 
     def __init__(self, instances: int, keys_max: int = 0) -> None:
@@ -51,7 +51,7 @@ class Prefixes:
         self.remove(instance, [key for key, bits in self._holders.items() if bits >> instance & 1])
 
     def match(self, keys: Sequence[Hashable]) -> list[int]:
-        """Returns, for each instance, the length in blocks of the prefix that it caches."""
+        """Returns how many of the prompt's leading blocks each instance has cached."""
         runs = [0] * self._instances
         alive = self._all
         for depth, key in enumerate(keys):

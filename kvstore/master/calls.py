@@ -111,8 +111,8 @@ class Calls:
         changes, _ = self._master.revocations()
 
         def behind() -> list[tuple[Node, bool]]:
-            """Returns a (node, able) pair for each node that has not confirmed the token
-            revocation. `able` is False if the node's release cannot revoke tokens.
+            """Returns the nodes that have not confirmed the token revocation. Each comes with a
+            flag that says whether the node supports revocation.
             """
             return [
                 (node, node.revocations_seen is not None)

@@ -64,7 +64,7 @@ class Certificates:
     def _check(self) -> None:
         """Validates the TLS files with `ssl`, because gRPC returns no error for unusable files."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        # Check only that the files load, not how strong the key is.
+        # Accept weak keys too, because this check is only about whether the files can be loaded.
         context.set_ciphers("DEFAULT:@SECLEVEL=0")
         try:
             context.load_cert_chain(self._cert, self._key, password="")

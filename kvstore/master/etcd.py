@@ -44,7 +44,7 @@ from kvstore.master.state import VERSION_MAX, Quota, StateFull, StateUnavailable
 
 # etcd allows 128 operations per transaction, so a long list of writes is sent in batches.
 WRITES_MAX: Final = 100
-# The last value may overshoot WRITE_BYTES by 0.5 MiB, which is still within etcd's 1.5 MiB limit.
+# A batch of writes can exceed this size by 0.5 MiB. The total must fit etcd's 1.5 MiB limit.
 WRITE_BYTES: Final = 256 << 10
 
 
@@ -60,9 +60,9 @@ class EtcdState:
         self._writes = (0, 0)
         self._restores = 0
         self._membership: dict[str, bytes] = {}
-        # We count the membership writes. If etcd's own count is ever lower, etcd has lost data.
+        # This counter is also stored in etcd. A lower value there means that etcd has lost data.
         self._membership_writes = 0
-        # `_rewound` and `_older` record that etcd has lost data, until `sync` reports the loss.
+        # These flags are set when etcd loses data. `sync` reports and clears them.
         self._rewound = self._older = False
         self._refusal = ""  # If etcd is full and rejects a write, `_refusal` has the error.
         # `_published` is the (lease, node count) last written to etcd, to avoid repeated writes.
@@ -120,7 +120,7 @@ class EtcdState:
         if not writes:
             with self._unless_full():
                 self._post("kv/txn", {"success": [self._count_write()]})
-        # While etcd is out of space, masters cannot update their node counts, so ignore the counts.
+        # Each master publishes how many nodes it sees. If etcd is full, those numbers are stale.
         if self._refusal or all(int(_value_in(kv)) <= nodes for kv in masters):
             self._level_ns = began
         behind = began - self._level_ns > int(_core.timing_s("etcd_behind") * 1e9)
@@ -187,7 +187,7 @@ class EtcdState:
             role = "leader" if leader and leader[0].get("lease") == lease else "standby"
             behind = not self._refusal and heard[lease] < max(heard.values())
             others.append(MasterStatus(address, version, role, behind))
-        # Stop reporting a dead master once the cluster is back to its earlier number of masters.
+        # A dead master is reported as missing only until another master replaces it.
         saw = {at: of.get("masters", 0) for at, of in records.items() if of["lease"] not in heard}
         silent = sorted(saw, key=lambda at: (-saw[at], at))
         missed = silent[: max([running, *saw.values()]) - running]
@@ -202,13 +202,12 @@ class EtcdState:
                 self._post("kv/deleterange", {"key": self._key(f"about/{address}")})
 
     def _take_membership(self, listed: Any, changed: Any, writes: Any) -> bool:
-        """Updates this master's copy of the cluster membership with what was read from etcd.
-        Returns False if etcd has lost membership data, in which case the caller must reread it all.
+        """Updates the local copy of the cluster's membership from etcd's reply.
 
-        Masters detect a restore from backup by a drop in etcd's count of writes. A master may write
-        membership data before it notices the restore, which could hide that drop. Membership writes
-        are therefore counted separately.
+        Returns False if etcd has lost data. The caller must then reread the whole membership.
         """
+        # A rollback lowers etcd's main write counter, but new writes could hide that drop.
+        # Membership writes therefore have a counter of their own.
         count = int(writes[0]["version"]) if writes else 0
         rewound, self._membership_writes = count < self._membership_writes, count
         known = self._membership | {self._name_in(kv, "roster"): _value_in(kv) for kv in changed}
@@ -221,15 +220,13 @@ class EtcdState:
     def _notice_restore(self, revision: int, writes: Any, restores: int) -> bool:
         """Returns whether etcd was restored from a backup or recreated since the last sync.
 
-        etcd's revision does not always drop after a restore. The restore can bump it, and so can
-        other applications' writes. The masters therefore keep two counters of their own in etcd:
-        how often they have written, and how many restores they have noticed. For example:
+        etcd's revision is not a reliable sign, because it can be higher after a restore. The
+        masters therefore keep two counters of their own in etcd, `writes` and `restores`:
 
-        1. Masters A and B have both seen restores=0 and writes=9.
+        1. Masters A and B have both seen writes=9.
         2. etcd is restored from a backup with writes=5.
-        3. A sees the lower count, stores restores=1, and writes its quotas back.
-        4. B sees restores=1, so it treats etcd as current even though writes is below 9. It rereads
-           everything, and writes back only what etcd lacks.
+        3. A sees the drop. It increments `restores`, and writes its quotas back to etcd.
+        4. B sees from `restores` that etcd has been repaired. It adds only what is still missing.
         """
         created, count = self._writes
         now = (int(writes[0]["create_revision"]), int(writes[0]["version"])) if writes else (0, 0)
@@ -273,7 +270,7 @@ class EtcdState:
 
     def _raise(self, name: str, number: int) -> None:
         line = {"key": self._key(name), "value": _encoded(f"{number:010}")}
-        # Skip the write if etcd has a higher number. A test for "lower" would fail for a new key.
+        # Write unless the stored number is higher. A "LESS" test would fail if the key is missing.
         higher = {**line, "target": "VALUE", "result": "GREATER"}
         writes = [{"request_put": line}, self._count_write()]
         self._post("kv/txn", {"compare": [higher], "failure": writes})

@@ -97,7 +97,7 @@ class EtcdClient:
             except self._failures as error:
                 if _reason(error) == FULL:
                     raise StateFull(FULL) from None
-                # Drop the auth token, because an etcd restored from a backup can hang on it.
+                # After a restore from backup, an old auth token can make etcd hang. Log in again.
                 client.session.headers.pop("Authorization", None)
                 reasons.append(f"{client.base_url}: {_reason(error)}")
                 self._clients = [*self._clients[1:], client]

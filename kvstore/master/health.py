@@ -23,7 +23,7 @@ from kvstore.master.leadership import Leadership
 
 # After a dead node is dropped from the cluster, the health report warns about it for LOST_S.
 LOST_S: Final = 3600.0
-# The leader may time a node out slightly before this master would, so allow a 10% margin.
+# The masters' timers differ slightly, so a node counts as timed out after 90% of the timeout.
 _NEARLY: Final = 0.9
 
 
@@ -35,7 +35,7 @@ class Losses:
     def __init__(self, strike_off_s: float) -> None:
         self._strike_off_s = strike_off_s
         self._joined_s: dict[str, float] = {}
-        # `_silent` and `_lost` map a node's address to (last report time, cluster size then).
+        # Both dicts store when a node last reported, and how many nodes were running at that time.
         self._silent: dict[str, tuple[float, int]] = {}
         self._lost: dict[str, tuple[float, int]] = {}
 

@@ -35,7 +35,7 @@ class Leadership:
         self._stored: dict[bytes, int] = {}
         # `_generations` says how often each tenant's token was revoked, as last read from storage.
         self._generations: dict[str, int] = {}
-        # Quotas that etcd has lost are kept here until they have been written back.
+        # If etcd loses data, this dict holds the quotas that must be written to it again.
         self._lost_quotas: dict[str, Quota] = {}
         self._changes_seen = 0
         self._logged_role: tuple[int, bool] = (0, True)
@@ -102,7 +102,7 @@ class Leadership:
                 raise InvalidArgument("the namespace has no versions left")
             if state is not None:
                 await self._wait_for(state.put_version, namespace, version)
-                # Reread the node list, since a node that just rejoined may have missed this clear.
+                # A node may have just rejoined with the old version, so refresh the list of nodes.
                 await self._sync(state)
             self._master.raise_version(namespace, version)
         return version
@@ -148,17 +148,15 @@ class Leadership:
         return self._state
 
     def _check_available(self) -> None:
-        """Raises StateUnavailable if the last sync failed, so that the caller can try another
-        master instead of waiting behind a hanging sync.
+        """Raises StateUnavailable if the last sync failed. The next sync might hang, so the caller
+        should try another master.
         """
         if self.trouble:
             raise StateUnavailable(self.trouble)
 
     async def _sync(self, state: State) -> None:
-        """Syncs with etcd or the state file once. The sync finishes even if the caller is
-        cancelled. Each new namespace version is read from etcd only once, so an interrupted sync
-        could miss it for good.
-        """
+        """Syncs once with etcd or the state file."""
+        # Each namespace update is fetched from etcd only once, so a cancelled sync could lose it.
         await asyncio.shield(self._write_and_read(state))
 
     async def _write_and_read(self, state: State) -> None:
@@ -224,8 +222,8 @@ class Leadership:
         return "another master hears more of the nodes" if self.behind else ""
 
     async def _store_versions_of_nodes(self, state: State) -> None:
-        """Stores namespace versions that the master has learned from nodes. A client that is
-        connected directly to a node can clear a namespace without the master.
+        """Stores the namespace versions that nodes have reported. A node's version can be newer
+        than the master's, because clients can clear a namespace directly on a node.
         """
         seen, versions = self._master.changed_versions(self._changes_seen)
         for namespace, version in versions.items():

@@ -26,7 +26,7 @@ from kvstore.types import KEY_BYTES
 
 KEYS_MAX: Final = 65536
 REPLICAS_MAX: Final = 64
-ANSWER_S: Final = 0.1  # A call stops waiting ANSWER_S before its deadline, to have time to reply.
+ANSWER_S: Final = 0.1  # This much of a gRPC call's timeout is reserved for sending the reply.
 POLL_S: Final = 0.02
 Context: TypeAlias = Any  # This alias stands for grpc.aio.ServicerContext, which is untyped.
 
@@ -170,7 +170,7 @@ class Service(pb_grpc.MasterServicer):
         follower = self._master.follow()
         while True:
             changes = follower.take()
-            if changes is None:  # The client is new or has fallen behind, so send the whole index.
+            if changes is None:  # A new or lagging subscriber needs a snapshot of the whole index.
                 yield pb.Change(anew=True)
                 for table in range(_core.INDEX_TABLES):
                     for change in self._master.list_table(table):

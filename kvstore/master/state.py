@@ -52,24 +52,24 @@ class Quota:
 class Synced:
     """The result of reading the persistent state. Times are nanoseconds on the monotonic clock."""
 
-    # `versions` has at least the namespaces whose version has changed since the last sync.
+    # `versions` maps namespaces to their versions. Unchanged namespaces may be left out.
     versions: dict[bytes, int]
     quotas: dict[str, Quota]
     # `generations` says how often each tenant's token was revoked. Counts of 0 are left out.
     generations: dict[str, int]
     term: int = 0
     leads_until: int = FOR_EVER
-    # `holds_until` is the time after which the namespace versions in `versions` may be stale.
+    # The master may trust `versions` until this time.
     holds_until: int = FOR_EVER
     whole: bool = True  # If `whole` is set, `versions` contains every stored namespace version.
     rewound: bool = False  # `rewound` means that etcd has lost data since the last sync.
-    # `older` means that etcd was rolled back, so this master must write its own quotas to etcd.
+    # `older` means that etcd was rolled back. This master must then restore the quotas from memory.
     older: bool = False
     behind: bool = False  # `behind` means that another master keeps seeing more nodes than we do.
     # `roster` is the cluster's whole stored membership, not just the changes since the last sync.
     roster: dict[str, bytes] = field(default_factory=dict)
     leader: str = ""  # `leader` is the host name and address of the leading master.
-    refusal: str = ""  # If etcd rejected a write during this sync, `refusal` has the error.
+    refusal: str = ""  # `refusal` is the error message if etcd was too full to accept a write.
     other_masters: tuple[MasterStatus, ...] = ()
 
 

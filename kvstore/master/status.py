@@ -68,7 +68,7 @@ class Sample(NamedTuple):
     prompt_tokens: Mapping[str, int]  # The keys are "engine", "store" and "computed".
     read_bytes: float
     put_bytes: float
-    # `age_s` is how long an unused block survives on the full node that evicts soonest.
+    # `age_s` is how long an unused block stays cached. It is the minimum over all full nodes.
     age_s: float | None
     matches: Sequence[int]  # `matches` is a histogram of the latency of prefix lookups.
 
@@ -308,8 +308,9 @@ def _charts(samples: deque[Sample]) -> str:
     def figure(
         title: str, scale: Axis | int, label: Callable[[float], str], **series: list[Point]
     ) -> str:
-        """Renders one chart, with the latest values in its caption. `scale` is the y axis. To fit
-        the axis to the data instead, pass 2 for round binary labels or 10 for round decimal ones.
+        """Renders one chart, with the latest values in its caption.
+
+        `scale` is either a fixed y axis, or the number base (2 or 10) for an automatic axis.
         """
         if not any(series.values()):
             return f"<figure><figcaption>{title}: none so far</figcaption></figure>"

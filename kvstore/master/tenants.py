@@ -26,7 +26,7 @@ COUNTS: Final = (
     *("blocks", "dram_bytes", "ssd_bytes", "pinned_bytes"),
     *("requested", "hits", "read_bytes", "put_bytes"),
 )
-# The two eviction counters are listed separately, because the gRPC API has no fields for them.
+# The gRPC API has fields only for `COUNTS`, so other counters must be added here.
 SUMS: Final = (*COUNTS, "dram_evictions", "ssd_evictions")
 
 
@@ -119,9 +119,7 @@ class Tenants:
         return version, self._behind(name)
 
     def unreached(self, name: bytes) -> list[Node]:
-        """Returns the nodes that may not know yet that the namespace was cleared. Clients could
-        still read its old blocks from those nodes.
-        """
+        """Returns the nodes that might still serve old blocks after the namespace was cleared."""
         behind = self._behind(name)
         present = (node for node in members(self._master) if not node.state["absent"])
         return [node for node in present if node.suspect or node.number in behind]

@@ -31,8 +31,8 @@ _FIRST_PASSED: Final = 3  # systemd numbers the file descriptors that it passes 
 def is_host_short_of_memory() -> bool:
     """Returns whether the host is nearly out of memory.
 
-    In that case the DRAM pool should be freed rather than kept for a warm restart. Otherwise
-    kubelet may evict an inference engine to reclaim memory.
+    On such a host, a stopping node should free its DRAM pool. Keeping the pool for a warm restart
+    could make kubelet evict an inference engine.
     """
     said = dict(re.findall(r"(\w+): +(\d+) kB", Path("/proc/meminfo").read_text()))
     return int(said["MemAvailable"]) < min(512 << 10, int(said["MemTotal"]) // 50)
@@ -42,7 +42,7 @@ class Holder(Protocol):
     """Keeps a node's DRAM pool alive during a warm restart. Every method may raise OSError."""
 
     def claim(self) -> list[int]:
-        """Takes over the held pool. Returns its two file descriptors, or [] if none is held."""
+        """Takes back the DRAM pool after a restart. Returns its two file descriptors, or []."""
 
     def reach(self) -> None:
         """Checks that systemd or `kvstore hold` responds, and raises OSError if it does not."""
@@ -56,8 +56,8 @@ class Holder(Protocol):
 def holder_at(place: str, environment: Mapping[str, str]) -> Holder:
     """Returns a client for the process that keeps the DRAM pool alive while the node restarts.
 
-    `place` is "systemd" or the socket path of `kvstore hold`. Raises InvalidArgument if the systemd
-    unit is not set up to store file descriptors.
+    `place` is either "systemd" or the socket path of `kvstore hold`. With "systemd", the unit must
+    have an fd store, or InvalidArgument is raised.
     """
     return _Systemd(environment) if place == SYSTEMD else _Process(place)
 

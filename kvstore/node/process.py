@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 SOCKET_PATH_MAX: Final = 107  # Linux allows at most 107 bytes in a unix socket's path.
 LOCK_TIMEOUT_S: Final = 5.0
 SOCKET_TIMEOUT_S: Final = 1.0
-# Moving blocks to other nodes may use this fraction of the shutdown timeout.
+# A stopping node may spend this fraction of its shutdown timeout on moving blocks to other nodes.
 DRAIN_SHARE: Final = 0.9
 EXIT_STOPPED: Final = 0
 # A second signal within this time is ignored, because timeout(1) delivers its signal twice.
@@ -119,7 +119,7 @@ def run_node(
             if not until_eof:
                 notify_ready(environment, log)
             reason = _serve(node, server, log, signals, until_eof)
-        # An outdated copy of an SSD folder may hold deleted blocks, which must not be passed on.
+        # An outdated disk may hold deleted blocks. If there is one, do not drain or keep the pool.
         outdated = [node.ssd_folders()[disk] for disk in server.outdated_disks()]
         stays = reason == "SIGTERM" and not outdated and not server.pool_state()["draining"]
         holder = holder if holder and stays and _reach(holder, options, log) else None
@@ -163,7 +163,7 @@ def _monitoring(
     node: _core.Node, server: _core.Server, options: NodeOptions, log: Log
 ) -> Iterator[None]:
     """Serves the metrics and the readiness probe, and watches the disks' free space."""
-    # The metrics read the node's usage through an in-process client.
+    # This in-process client fetches the node's statistics for /metrics.
     figures = _core.Store(node, OWN_NAMESPACE, 1)
     watched = options.memory.ssd_folders if options.in_cluster else ()
     with (

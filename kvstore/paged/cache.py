@@ -82,7 +82,7 @@ class _UnderWay:
         return self.transfer is None or self.transfer.done()
 
     def outcome(self) -> tuple[npt.NDArray[np.int64], int]:
-        """Returns the failed pages and the number of bytes moved by a finished transfer."""
+        """Returns a finished transfer's result as (pages that failed, bytes transferred)."""
         if self.transfer is None:
             return self.pages, 0
         try:
@@ -97,9 +97,8 @@ class _UnderWay:
 class PageTransfers:
     """Tracks the background saves and loads that use one pool of pages.
 
-    By default, a transfer may keep waiting as long as any of the store's transfers makes progress.
-    It times out after `timeout_s` without progress. An explicit `timeout` limits the transfer's
-    total time instead.
+    By default, a transfer times out only if the whole store makes no progress for `timeout_s`. If
+    the caller passes a `timeout`, the transfer must finish within that time.
     """
 
     def __init__(self, native: _core.Store, transfers: Transfers, timeout_s: float) -> None:
@@ -133,8 +132,8 @@ class PageTransfers:
         timeout: float | None,
         node: str,
     ) -> None:
-        """Starts saving `pages` in the background. If there are more keys than pages, the extra
-        keys at the front identify the prefix, which is not sent.
+        """Starts saving `pages` in the background. `keys` may begin with extra keys for the
+        prompt's earlier blocks, which are not sent.
         """
         array, version, texts = keys
         transfer = Transfer(self._transfers, buffers, lambda done: PutResult(*done.put_result()))
@@ -171,8 +170,8 @@ class PageTransfers:
         timeout: float | None,
         node: str,
     ) -> LayerSave:
-        """Starts saving `pages` layer by layer. If there are more keys than pages, the extra keys
-        at the front identify the prefix, which is not sent.
+        """Starts saving `pages` layer by layer. `keys` may begin with extra keys for the prompt's
+        earlier blocks, which are not sent.
         """
         array, version, texts = keys
         array, pages = storable(array, pages)
@@ -219,7 +218,7 @@ class PageTransfers:
         *,
         loads: bool,
     ) -> LayerCall:
-        # This call fails fast in a forked child, where the worker threads do not exist.
+        # A forked child has no worker threads. `version` detects the fork and raises an error.
         self._native.version()
         bands[0].pages.buffers(pages, loads).release()  # This call validates the page numbers.
         _check_free(tag, pages, self._running(), loads=loads)
@@ -236,12 +235,10 @@ class PageTransfers:
         ordered: bool = True,
     ) -> _core.Buffers:
         """Returns the buffers through which the C++ core reads or writes `pages`. Raises BufferBusy
-        if a conflicting layer-wise transfer is using the pages.
-
-        The core detects all other conflicts itself. It loses sight of a layer-wise transfer between
-        one layer and the next.
+        if a conflicting transfer is using the pages.
         """
         buffers = memory.buffers(pages, loads, ordered)
+        # The C++ core can miss conflicts with layer-wise transfers, so check for those here.
         if self._layer_wise:
             _check_free(tag, pages, self._running_layers(), loads=loads)
         return buffers
@@ -284,7 +281,7 @@ class PageTransfers:
 
     def drain(self) -> Drained:
         """Returns the transfers that have finished since the last call, without blocking."""
-        # Pinning host memory can block the engine's kernel launches, so ask the core to go slowly.
+        # Pinning host memory can block kernel launches, so it slows down while the engine is busy.
         _core.note_engine_work()
         with self._lock:
             unfinished = {(t.loads, t.tag) for t in self._under_way if not t.done()}
@@ -317,21 +314,21 @@ class PageTransfers:
     def fence(self, pages: Any = None) -> None:
         """Waits until no background transfer uses `pages`. With None, waits for all transfers.
 
-        The engine must call this before overwriting pages. Saves normally yield to loads, but the
-        awaited saves get top priority. The transfers' timeouts bound the wait.
+        The engine must call this before overwriting pages. The transfers get top priority, and
+        their timeouts still apply.
         """
         _core.note_engine_work()
         under_way = self._running()
         if pages is not None and under_way:
             wanted = page_numbers(pages, None)
             under_way = [t for t in under_way if np.isin(t.pages, wanted).any()]
-        # The engine is about to wait for these transfers, so move them all ahead of other saves.
+        # Raise the priority of all these transfers before waiting for the first one.
         for one in under_way:
             if isinstance(one.transfer, Transfer):
                 one.transfer._transfers.native.hurry(one.transfer._native)
         for one in under_way:
             assert one.transfer is not None  # `_running` returns only entries that have a transfer.
-            with contextlib.suppress(Exception):  # `drain` reports a failed transfer later.
+            with contextlib.suppress(Exception):  # Any failure is reported later, by `drain`.
                 one.transfer.wait()
 
     def wait_for_load(self, timeout: float) -> None:
@@ -371,11 +368,13 @@ class PagedCache(PageTransfers):
     """One engine's KV memory, in pages of `block_tokens` tokens. `Store.register_paged` creates the
     cache, which is valid until the store closes.
 
-    `pages[i]` holds the block of `keys[skip_blocks + i]`. A call with a `tag` returns at once and
-    runs in the background. `drain` reports the tag when all its transfers have finished. Until then
-    the engine must not write pages that are being saved, or use pages that are being loaded;
-    `fence` waits for them. Any call on pages that are being loaded raises BufferBusy, as does a
-    load into pages that are being saved.
+    In a save or load, `pages[i]` holds the block of `keys[skip_blocks + i]`.
+
+    A call with a `tag` runs in the background. `drain` reports the tag when all its transfers have
+    finished, and `fence` waits for them. While a transfer runs:
+
+    - Do not write to pages that are being saved. Loading into them raises BufferBusy.
+    - Do not use pages that are being loaded. Saving or loading them raises BufferBusy.
     """
 
     def __init__(
@@ -478,13 +477,13 @@ class PagedCache(PageTransfers):
         skip_blocks: int = 0,
         timeout: float | None = None,
     ) -> GetResult | None:
-        """Reads blocks into pages like `Store.get`, and verifies their checksums. The page numbers
-        must be distinct.
+        """Reads blocks into pages like `Store.get`, and verifies their checksums.
 
-        A missing block is not an error, and leaves its page unchanged. A page whose read fails
-        partway is zeroed.
-        Raises the errors of `get`. Each block needs one valid page number, or the call raises
-        InvalidArgument.
+        A missing block is not an error, and leaves its page unchanged. If a read fails partway, the
+        page is zeroed.
+
+        Each block needs a page of its own. Raises InvalidArgument for bad page numbers, and
+        otherwise the same errors as `get`.
         """
         (chain, _, _), numbers = self._resolve(keys, pages, skip_blocks)
         array, timeout_ns = chain[skip_blocks:], self._timeout_ns(timeout)
@@ -504,12 +503,12 @@ class PagedCache(PageTransfers):
         timeout: float | None = None,
         node: str = "",
     ) -> LayerSave:
-        """Starts a layer-wise `save` of pages that are still being computed. Call `LayerSave.layer`
-        after computing each layer, to queue that layer for sending.
+        """Starts saving pages layer by layer. Call `LayerSave.layer` after computing each layer.
 
-        `timeout` applies separately to reserving space and to each layer. `drain` reports the save
-        if it has a `tag`. A `fence` on the pages aborts an uncommitted save. Raises the errors of
-        `save`.
+        The save first reserves space, and then sends each layer. Each of these steps gets the full
+        `timeout`. Calling `fence` on the pages aborts the save unless it has been committed.
+
+        With a `tag`, `drain` reports the result. Raises the same errors as `save`.
         """
         resolved, numbers = self._resolve(keys, pages, skip_blocks)
         return self._start_layer_save(tag, numbers, self._bands, resolved, timeout, node)
@@ -548,8 +547,9 @@ class PagedCache(PageTransfers):
 def storable(
     chain: npt.NDArray[np.uint8], pages: npt.NDArray[np.int64]
 ) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
-    """Drops the end of a prompt that has more blocks than one put allows. Returns the remaining
-    keys and pages. `pages` may be shorter than `chain`, but both must end at the same block.
+    """Truncates a prompt's keys and pages to the maximum number of blocks in one put.
+
+    The last page must belong to the last key.
     """
     beyond = max(0, len(chain) - _core.BATCH_BLOCKS_MAX)
     return chain[: len(chain) - beyond], pages[: max(0, len(pages) - beyond)]

@@ -79,9 +79,9 @@ class _GroupPages:
         return not (self._before or self._after)
 
     def _layer_range(self, writers: int) -> tuple[int, int, int] | None:
-        """With pipeline parallelism, this rank may need only some layers of a stored block. Returns
-        their position as (offset, length, block size) in bytes, or None if it needs all layers.
-        `writers` is the TP size of the engine that saved the block.
+        """Locates this pipeline stage's layers in a block that was saved at TP size `writers`.
+
+        Returns (offset, length, block size) in bytes, or None if the stage has all layers.
         """
         if self.whole:
             return None
@@ -131,7 +131,7 @@ class _GroupPages:
                 strided = layer_range if count == stride else (first, count, stride)
                 yield _Share(rank, describe_pages(form, views), strided)
                 continue
-            # This rank needs only some heads of some layers, which takes one read per K or V array.
+            # One strided read cannot select both heads and layers, so read each K and V separately.
             start, _, block_bytes = layer_range
             halves = [a if len(a) > 1 else [a[0][:, 0], a[0][:, 1]] for a in views]
             for number, half in enumerate(itertools.chain.from_iterable(halves)):
@@ -158,10 +158,11 @@ class GroupCache(PageTransfers):
     """One worker's KV memory, divided into KV groups. `Store.register_groups` creates the cache,
     which is valid until the store closes.
 
-    Saves and loads run in the background, and `drain` reports a tag when all its transfers have
-    finished. Until then the engine must not write pages that are being saved, or use pages that are
-    being loaded; `fence` waits for them across all groups. Spans of groups that this worker does
-    not hold are ignored, so all pipeline stages can be given the same spans.
+    Saves and loads run in the background. `drain` reports a tag when all its transfers have
+    finished, and `fence` waits for transfers in all groups. Do not write to pages that are being
+    saved, or use pages that are being loaded.
+
+    All pipeline stages can be given the same `spans`. Each stage skips the groups that it lacks.
     """
 
     def __init__(
@@ -176,9 +177,9 @@ class GroupCache(PageTransfers):
         super().__init__(native, transfers, timeout_s)
         if beside is not None:
             self._join(beside)
-            # Use LRU, because the adaptive policy cannot track a prompt that spans two namespaces.
+            # Each prompt now spans two namespaces. Adaptive eviction cannot track that, so use LRU.
             beside._native.evict_by_lru()
-        # Older node releases might evict just one of a prompt's KV groups, so make them use LRU.
+        # On old releases, adaptive eviction can drop just one of a prompt's KV groups. Use LRU.
         if len(keys.groups) > 1:
             native.evict_by_lru(before_wire=4)
         if not isinstance(layers, Mapping):
@@ -203,11 +204,10 @@ class GroupCache(PageTransfers):
     ) -> int:
         """Starts saving the pages listed in `spans`. Returns how many blocks this worker saves.
 
-        `keys` must cover the request from its first block. A later hit may need earlier blocks too,
-        so the save marks those as recently used. If several ranks hold identical KV, only the first
-        rank stores it.
+        `keys` must start at the request's first block, because the save also marks earlier blocks
+        as recently used. If several ranks hold identical KV, only the first rank stores it.
 
-        `node` and the errors InvalidArgument and BufferBusy are the same as in `PagedCache.save`.
+        See `PagedCache.save` for `node`. Raises InvalidArgument and BufferBusy.
         """
         chain, version, _ = resolve_keys(self._keys.spec, keys)
         puts = self._puts(chain, spans)
@@ -240,7 +240,7 @@ class GroupCache(PageTransfers):
                 save = self._start_layer_save(tag, numbers, bands, named, timeout, node)
                 saves.append((group, save))
         except BaseException:
-            # After an error the caller cannot finish the saves already started, so abort them.
+            # The caller will never receive these saves, so they must be aborted here.
             for _, save in saves:
                 save.abort()
             raise
@@ -259,11 +259,11 @@ class GroupCache(PageTransfers):
             if not self._keys.stores(span.group):
                 continue
             (row,) = self._keys.of(chain, span.group, [self._keys.own_shard(span.group)], size)
-            # A repeated prompt recomputes its last token, so plan for a slightly shorter cache hit.
+            # The engine always recomputes the last token, so start the sliding window earlier.
             back = 0 if group.kind == "state" else self._keys.unit
             start = int(group.first_needed(max(0, span.end * group.block_tokens - back)))
             if count := max(0, start - span.first):
-                # Nodes evict from the end of the key list, so put the earliest tokens at the end.
+                # Nodes evict the last key first. Reverse the keys, so the oldest tokens go first.
                 old = numbers[:count][::-1]
                 passed.append((span.group, old, row[span.first : start][::-1].copy()))
             needed, pages = storable(row[start : span.end], numbers[count:])
@@ -279,13 +279,13 @@ class GroupCache(PageTransfers):
         timeout: float | None = None,
         ordered: bool = True,
     ) -> int:
-        """Loads and verifies the blocks of `spans`, which come from `GroupMatch.spans`.
+        """Starts loading the blocks in `spans`. Returns how many blocks this worker loads.
 
-        Returns the number of blocks that this worker loads. If any block fails, `drain` reports the
-        tag in `failed_loads`. Raises InvalidArgument and BufferBusy like `PagedCache.load`.
+        `spans` comes from `GroupMatch.spans`. If a block cannot be read or verified, `drain`
+        reports the tag in `failed_loads`. Raises InvalidArgument and BufferBusy.
 
-        With `ordered=False`, the load does not wait for work queued on the CUDA stream. The caller
-        must ensure that none of that work touches these pages.
+        By default, the load waits for the work queued on the CUDA stream. If none of that work
+        touches these pages, pass `ordered=False` to skip the wait.
         """
         chain, _, _ = resolve_keys(self._keys.spec, keys)
         gets, blocks = [], 0
