@@ -165,10 +165,9 @@ def check_reach(listen: Iterable[str], token_file: object) -> None:
 
 
 def connections_within_limit(wanted: int) -> int:
-    """Returns how many connections a server can accept, at most `wanted`.
+    """Maximises the open-file limit, and returns how many of the `wanted` connections fit in it.
 
-    This raises the open-file limit as far as allowed. Some descriptors are kept in reserve, so that
-    a full server can still send new clients an error.
+    Some descriptors are reserved, so that a full server can still send an error to new clients.
     """
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
@@ -210,7 +209,7 @@ def parse_token(token: str | bytes | Path | None) -> bytes:
 
 
 def bearer(token: bytes) -> str:
-    """Returns the `authorization` header for a token, hex-encoded unless it is printable ASCII."""
+    """Returns the `authorization` header for a token. A binary token is hex-encoded."""
     printable = token.isascii() and token.decode().isprintable()
     return f"Bearer {token.decode() if printable else token.hex()}"
 
@@ -384,8 +383,8 @@ class ConnectOptions:
 
     @property
     def nic_names(self) -> list[str]:
-        """Returns the NICs named by `nics` or KVSTORE_NICS. Raises InvalidArgument if this host
-        lacks one of them.
+        """Returns the NIC names from `nics` or KVSTORE_NICS. Raises InvalidArgument for an unknown
+        NIC.
         """
         given = os.environ.get("KVSTORE_NICS", "") if self.nics is None else self.nics
         name = "KVSTORE_NICS" if self.nics is None else "nics"

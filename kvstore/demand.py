@@ -17,7 +17,7 @@ from kvstore import _core
 from kvstore.spec import OWN_MODELS, OWN_NAMESPACES, BlockSpec
 from kvstore.text import listed
 
-# Each cause of a cache miss has a phrase for messages, as in "The block was evicted from DRAM".
+# `CAUSES` has the display text for each cause of a cache miss.
 CAUSES: Final = {
     "not_stored": "was not stored",
     "evicted_dram": "was evicted from DRAM",
@@ -48,7 +48,7 @@ SOURCES: Final = {
     "computed": "computed",
 }
 CURVE_ERROR_MAX: Final = 0.04
-# Engines report their token counts late, so the store's own count may be up to 1.5 times as high.
+# The store may count up to 50% more tokens than the engines report, because reports arrive late.
 _MATCHED_PER_REPORTED_MAX: Final = 1.5
 _NEARLY_ALL: Final = 0.9
 ID_SHOWN: Final = 12
@@ -110,10 +110,10 @@ class Explanation:
 class Recent:
     """Counts the prompt tokens of the last `period_s` seconds, at most five minutes.
 
-    prompt_tokens: the counts that engines have reported, split into "store", "engine" and
-        "computed".
-    unsplit_tokens: the tokens looked up by clients that report no such counts.
-    unsplit_hit_tokens: how many of those tokens the store had.
+    prompt_tokens: the tokens that engines have reported, keyed by the source of their KV: "store",
+        "engine" or "computed".
+    unsplit_tokens: the tokens that were looked up, but whose source was not reported.
+    unsplit_hit_tokens: the cache hits among `unsplit_tokens`.
     """
 
     period_s: float = 0.0
@@ -123,8 +123,8 @@ class Recent:
 
     @property
     def shares(self) -> dict[str, float]:
-        """Returns the fractions of prompt tokens that were loaded from the store, cached in the
-        engine, or computed. Returns {} if no engine has reported its token counts.
+        """Returns `prompt_tokens` as fractions of their total, or {} if no engine has reported any
+        tokens.
         """
         tokens = sum(self.prompt_tokens.values())
         return {name: self.prompt_tokens[name] / tokens for name in SOURCES if tokens}
@@ -132,9 +132,7 @@ class Recent:
 
 @dataclass(frozen=True, slots=True)
 class NamespaceDemand:
-    """Holds one namespace's hit tokens by tier, and its missed tokens by cause. `unread_tokens`,
-    `prompt_tokens` and `recent` mean the same as in `Demand`.
-    """
+    """Holds the hit statistics of one namespace. See `Demand` for the meaning of the counters."""
 
     id: str
     tenant: str
@@ -157,8 +155,8 @@ class NamespaceDemand:
 
 @dataclass(frozen=True, slots=True)
 class CurvePoint:
-    """The estimated hit ratio at `factor` times the current capacity. `filled` is false while the
-    simulated cache is still warming up.
+    """Holds the hit ratio of a simulated cache that is `factor` times as large as the store.
+    `filled` is True once that cache has warmed up.
     """
 
     factor: float
@@ -171,10 +169,10 @@ class CurvePoint:
 class LiveCurve:
     """Holds the hit ratios that a larger or smaller store would have, estimated by simulation.
 
-    points: one estimate per capacity. There are none until some requested blocks have been stored.
+    points: one estimate per capacity. This is empty until the store has cached a requested block.
     held_blocks: the current capacity, in blocks.
     blocks: the number of blocks that clients requested.
-    window_s: the period of those requests.
+    window_s: the length of the measurement period.
     sample: the sampling rate. For example, 8 means that one key in 8 is simulated.
     real_hit_ratio: the share of the requested blocks that the store had.
     idle_s: the part of `window_s` without traffic.
@@ -256,7 +254,7 @@ class Demand:
 
     @property
     def unread_tokens(self) -> dict[str, int]:
-        """Returns the tokens that were found but that clients could not read, by cause."""
+        """Returns how many cached tokens failed to load, for each cause of failure."""
         spaces = self.counted
         return {why: sum(of.unread_tokens.get(why, 0) for of in spaces) for why in UNREAD_CAUSES}
 
@@ -274,14 +272,14 @@ class Demand:
 
     @property
     def recent(self) -> Recent:
-        """Returns how many prompt tokens were loaded from the store, cached in an engine, or
-        computed in the last few minutes. The result is empty for servers older than release 0.5.
+        """Returns the token statistics of the last few minutes. They are empty for servers older
+        than release 0.5.
         """
         return _sum_of([space.recent for space in self.namespaces])
 
     def split_models(self) -> Iterator[tuple[NamespaceDemand, NamespaceDemand]]:
-        """Finds models whose cache is split over several namespaces of one tenant. Yields (the
-        model's busiest namespace, another of its namespaces).
+        """Yields pairs of namespaces that have the same tenant and model. The first of each pair is
+        the model's busiest namespace.
         """
         by_model = defaultdict(list)
         for space in sorted(self.namespaces, key=lambda each: -each.tokens):
@@ -316,10 +314,10 @@ def _tokens_in(split: Recent) -> int:
 
 
 def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
-    """Returns the hit ratios since startup: first of the engines' own caches, then of the store.
+    """Returns (engine hit ratio, store hit ratio, is_mixed), measured since startup.
 
-    The third value is True if the store's ratio may be too high. That happens when some engines do
-    not report their own cache hits. Returns None if no engine reports them.
+    The ratios rely on reports from the engines. If only some engines report, `is_mixed` is True and
+    the store's ratio may be too high. If no engine reports, the result is None.
     """
     spaces = demand.counted
     split = _sum_of([_split(0, of.prompt_tokens, of.tokens, saved_tokens([of])) for of in spaces])
@@ -331,12 +329,9 @@ def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
 
 
 def traffic_s(demand: Demand) -> float:
-    """Returns how many seconds of traffic the store has observed for its hit ratio estimates.
-
-    Idle time does not count. If nearly all traffic came in the last few minutes, only those minutes
-    count.
-    """
+    """Returns how many seconds of traffic the store has seen, excluding idle time."""
     recent, window_s = demand.recent, demand.curve.window_s - demand.curve.idle_s
+    # If nearly all traffic came in the last few minutes, count only those minutes.
     is_burst = _tokens_in(recent) > _NEARLY_ALL * demand.tokens
     return min(window_s, recent.period_s) if is_burst else window_s
 
@@ -503,12 +498,7 @@ def _sources_of(engine: int, loaded: int, computed: int) -> dict[str, int]:
 
 
 def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tuple[str, str]]]:
-    """Finds other namespaces with the same tenant and model as `spec`, and returns how each one
-    differs from `spec`.
-
-    The caller's own namespace is left out. If it has a secret salt and was opened with a tenant's
-    token, the server lists it under a different id.
-    """
+    """Returns how `spec` differs from the other namespaces of the same tenant and model."""
     ours = BlockSpec.describe(spec.canonical())
     others = [
         space
@@ -516,7 +506,8 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
         if (space.tenant, space.spec.get("model")) == (spec.tenant, spec.model)
         and space.id != spec.namespace_id.hex()
     ]
-    # The server may list our own namespace under a different id, so also compare the spec's fields.
+    # The server gives a salted namespace a different id if the client uses a tenant's token.
+    # If our namespace's id is not listed, recognise the namespace by its spec instead.
     alike = [space for space in others if space.spec == ours]
     listed = any(space.id == spec.namespace_id.hex() for space in demand.namespaces)
     if not listed and len(alike) == 1:
@@ -542,10 +533,9 @@ class _FactsSpec(BlockSpec):
 
 
 def facts_spec(spec: BlockSpec, facts: Mapping[str, str]) -> BlockSpec:
-    """Returns a dummy BlockSpec that carries an engine's settings to the server.
+    """Packs an engine's settings into a dummy BlockSpec. Connect with that spec to upload them.
 
-    A client sends its BlockSpec when it connects, so connecting with the dummy uploads the
-    settings. Adding the settings to the real BlockSpec would change all block keys.
+    The real BlockSpec cannot carry the settings, because that would change all block keys.
     """
     pairs = list(facts.items())
     while True:
@@ -561,7 +551,7 @@ def facts_spec(spec: BlockSpec, facts: Mapping[str, str]) -> BlockSpec:
         )
         if len(about.canonical()) <= _RECORD_BYTES_MAX:
             return about
-        # The list of settings is too large, so merge its last quarter into one entry and try again.
+        # The record is too large. Shrink it by hashing the last quarter of the settings together.
         kept = len(pairs) * 3 // 4
         pairs = [*pairs[:kept], (f"{pairs[kept][0]} or a later one", repr(pairs[kept:]))]
 

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class Remote:
-    """Holds a store's connection to a node or cluster, and reloads its token file until closed."""
+    """Holds a store's connection to a node or cluster, and watches the token file for changes."""
 
     def __init__(self, address: str, spec: BlockSpec, options: ConnectOptions) -> None:
         if options.transport == "ucx":
@@ -53,10 +53,9 @@ class Remote:
         self.warn_of_salt()
 
     def warn_of_salt(self) -> None:
-        """Warns once if the secret salt of the block hashes was sent unencrypted.
+        """Warns once if the client has sent its secret hash salt unencrypted to an old server.
 
-        That happens when the client connects to a server of an old release. The client connects to
-        nodes on demand, so the store repeats this check on later calls.
+        The store calls this repeatedly, because it connects to nodes on demand.
         """
         if self._salted is not None and self._salted.salt_sent():
             self._salted = None

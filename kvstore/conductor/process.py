@@ -26,7 +26,7 @@ from kvstore.errors import CannotListen
 TICK_S: Final = 0.1
 # During shutdown, the conductor logs the number of unfinished responses at this interval.
 DRAIN_LOG_S: Final = 10.0
-# When the shutdown grace period ends, aiohttp waits this long before it aborts open responses.
+# Responses that outlast the shutdown grace period are aborted after this extra delay.
 CUT_S: Final = 0.5
 
 
@@ -54,7 +54,7 @@ async def _run(
     runner = web.AppRunner(
         proxy.app,
         access_log=None,
-        handler_cancellation=True,  # A client's disconnect also cancels the engine's work.
+        handler_cancellation=True,  # If a client disconnects, cancel its request at the engine.
         shutdown_timeout=CUT_S,
     )
     with serving(metrics, proxy.figures, log=log) as page:
@@ -99,16 +99,13 @@ async def _drain(proxy: Proxy, signals: asyncio.Queue[int], drain_s: float, log:
 
 
 def _is_ours(record: logging.LogRecord) -> bool:
-    """Filters out aiohttp's log records about malformed HTTP requests.
-
-    The sender already gets an error response, and could otherwise flood the log.
-    """
+    """Hides aiohttp's messages about malformed requests, so that a client cannot flood the log."""
     error = record.exc_info[1] if record.exc_info else None
     return not isinstance(error, HttpProcessingError | web.RequestPayloadError)
 
 
 def _allow_connections() -> None:
-    """Raises the file descriptor limit, usually 1024, because each request needs two or more."""
+    """Increases the limit on file descriptors, because each request needs at least two."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -36,9 +36,9 @@ from kvstore.types import KEY_BYTES
 
 # A prompt above this size is not tokenised, because it exceeds the context length of most models.
 PROMPT_BYTES_MAX: Final = 4 << 20
-# Stop trying /tokenize after this many engines time out, since the prompt itself may be the cause.
+# Stop calling /tokenize after this many timeouts, because the prompt itself may be the cause.
 TOKENIZERS_MAX: Final = 2
-# A huge prompt gets at most 1/8 of the conductor's block index, so it cannot evict all the others.
+# One prompt may fill at most 1/8 of the conductor's block index, to leave room for other prompts.
 MEMORY_SHARES: Final = 8
 
 
@@ -99,7 +99,7 @@ class PromptReader:
         engines: Sequence[Engine],
         failures: FailedAttempts,
     ) -> list[int] | None:
-        """Returns the token ids of a prompt without media, or None if no engine tokenises it."""
+        """Asks an engine to tokenise a text-only prompt. Returns None on failure."""
         if isinstance(prompt := prefix.get("prompt"), list):
             return prompt
         text = json.dumps(prefix, ensure_ascii=False).encode(errors="replace")

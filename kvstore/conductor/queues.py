@@ -19,7 +19,7 @@ from kvstore.conductor.learn import Learner, prefill_terms
 LATE_S: Final = 30.0
 # An engine gets at least 10 times the predicted TTFT before it counts as stalled.
 LATE_TIMES: Final = 10.0
-# First tokens that arrive close together (within 5% of the prefill time) count as one batch.
+# Two prefills count as one batch if they finish close together (within 5% of the prefill time).
 BURST: Final = 0.05
 # Each measurement of the time between tokens is an average over at least this many tokens.
 STEPS: Final = 16
@@ -64,7 +64,7 @@ class Queue:
         # These fields count the requests that other clients have sent directly to the engine.
         self.others_running = self.others_waiting = 0
         self._last_s = 0.0  # `_last_s` is the time when the most recent prefill finished.
-        # Other work may have delayed prefills that began before `_unseen_s`, so ignore their times.
+        # Prefill timings are unreliable until `_unseen_s`, because the engine also had other work.
         self._unseen_s = -1.0
         self._burst: _Burst | None = None
 
@@ -87,9 +87,7 @@ class Queue:
         self.others_running = others - self.others_waiting
 
     def first_token(self, now: float, flight: Flight) -> None:
-        """Records the arrival of a request's first token. If the measured TTFT is reliable, it is
-        used to improve later predictions.
-        """
+        """Records that a request's first token has arrived, and calibrates TTFT predictions."""
         flight.first_s = flight.stepped_s = now
         if not flight.timed:
             return
@@ -105,7 +103,7 @@ class Queue:
             self._burst = _Burst(flight.learner, max(sent_s, self._last_s))
         self._burst.terms.append(prefill_terms(flight.tokens, flight.cached, flight.copied))
         self._last_s = now
-        # The engine also spent time downloading media, so ignore how long this batch took.
+        # Downloading media inflates the TTFT, so do not use this measurement for predictions.
         if flight.has_media:
             self._unseen_s = max(self._unseen_s, now)
         if not self._waiting(now):
@@ -125,7 +123,7 @@ class Queue:
         """
         del self.flights[flight]
         if flight.first_s is None:
-            # This aborted request may have delayed other prefills, so ignore how long they take.
+            # An aborted prefill may have delayed other prefills, so discard their timings.
             self._unseen_s = max(self._unseen_s, now)
         elif flight.timed:
             # Record the decode time only if the response had more than one token.
@@ -155,7 +153,7 @@ class Queue:
         queue_s = cost.step(requests, self._contexts()) - cost.step(0, 0)
         if waiting := self._waiting(now):
             work_s = sum(cost.prefill(each.tokens, each.cached) for each in waiting)
-            # If the queued prefills should have finished 2 s ago, assume that they need 2 s more.
+            # Prefills may be overdue. If they are 2 s late, guess that they need another 2 s.
             queue_s += abs(work_s - (now - max(waiting[0].sent_s, self._last_s)))
         return queue_s + self.others_waiting * usual_s
 
@@ -175,7 +173,7 @@ class Queue:
             burst.learner.prefilled(terms, self._last_s - burst.began_s)
 
     def _waiting(self, now: float) -> list[Flight]:
-        """Returns the requests whose prefill is known or predicted to be unfinished."""
+        """Returns the requests that are probably still waiting for their first token."""
         return [
             flight
             for flight in self.flights

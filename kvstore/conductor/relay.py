@@ -23,7 +23,7 @@ from kvstore.daemon.log import Log
 
 # `NUMBER` is the current request's sequence number, which starts each line of `--explain` output.
 NUMBER: Final = ContextVar("NUMBER", default=0)
-# Only these failures change an engine's health at once, because a bad request can cause the others.
+# These failures affect the engine's health immediately. Other failures may be the request's fault.
 EVENTS: Final = {
     Failure.UNREACHABLE: Event.NO_ANSWER,
     Failure.DISCONNECTED: Event.NO_ANSWER,
@@ -43,10 +43,9 @@ class Relay:
     async def fetch(
         self, request: web.Request, body: bytes, engine: Engine, *, recall_for: str | None
     ) -> Page:
-        """Sends a request, and returns the complete response without forwarding it to the client.
+        """Sends a request to an engine, and returns the whole response. Raises EngineFailed.
 
-        Raises EngineFailed. `recall_for` is the request's model name, which lets the request fail
-        over if the engine enters sleep mode. Pass None to keep the request on this engine.
+        To allow failover when the engine goes to sleep, set `recall_for` to the model name.
         """
         async with AsyncExitStack() as stack:
             upstream, first = await engine.endpoint.begin(stack, request, body, recall_for)
@@ -65,10 +64,10 @@ class Relay:
         *,
         recall_for: str | None,
     ) -> web.StreamResponse:
-        """Sends a request, and streams the response to the client with `headers` added.
+        """Sends a request to an engine, and streams the response to the client.
 
-        `on_piece` transforms each chunk of a successful response, and is called with b"" at the
-        end. Raises EngineFailed only if nothing has been sent to the client.
+        The `on_piece` callback can rewrite each chunk of a successful response. It gets b"" at the
+        end. EngineFailed is raised only before streaming begins.
         """
         async with AsyncExitStack() as stack:
             upstream, first = await engine.endpoint.begin(stack, request, body, recall_for)
@@ -77,7 +76,7 @@ class Relay:
             )
             if upstream.status >= 400 or first_error(first) is not None:
                 on_piece = bytes
-            # A GET does not run the model, so only a request with a body proves the engine healthy.
+            # A request without a body does not run the model, so it says little about health.
             elif body:
                 engine.health.count_answer()
                 self._blame(failures)
@@ -85,8 +84,9 @@ class Relay:
             return answer
 
     def _blame(self, failures: FailedAttempts) -> None:
-        """Penalises the engines that failed this request. Another engine has now served it, so the
-        request itself was not at fault.
+        """Penalises the engines on which a request failed.
+
+        Call this after the request succeeds elsewhere, which proves that the request was valid.
         """
         for engine in failures.reached:
             if engine.health.count_strike():
@@ -134,7 +134,7 @@ class Relay:
         self._figures.counts["failed"] += 1
         answer = _last_word(failures)
         if failures.exhausted:
-            # Tell OpenAI's client libraries not to retry, since the conductor already has.
+            # The conductor has already retried, so tell OpenAI's client libraries not to retry.
             answer.headers["x-should-retry"] = "false"
             reasons = [f"{engine.url}: {error}" for engine, error in failures.errors.items()]
             fields = {"client": request.remote, "path": request.path, "failed": "; ".join(reasons)}
@@ -164,7 +164,7 @@ def _last_word(failures: FailedAttempts) -> web.Response:
 
 
 def shared_headers(page: Page) -> Headers:
-    """Returns the engine's headers, such as CORS, that remain valid if the body is replaced."""
+    """Returns a response's headers, except Content-Type and ETag, for reuse with a new body."""
     return [each for each in page.headers if each[0].lower() not in ("content-type", "etag")]
 
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.conductor.cost import CostModel
 
-# By default, an instance copies a peer's cached prefix if it is over twice as long as its own.
+# By default, a peer's cached prefix is copied only if it is over twice as long as the local prefix.
 # The threshold for copying a prefix matters little: values of 1 to 8 perform within a few percent.
 BALANCING_THRESHOLD: Final = 2.0
 ROUTERS: Final = ("random", "load_balancing", "cache_aware", "kvcache_centric")
@@ -25,7 +25,7 @@ class Candidate:
 
     queue_s: float  # `queue_s` is how long a new prompt would wait for its prefill to start.
     own_blocks: int  # `own_blocks` is the number of prefix blocks that the instance has cached.
-    # `sending_s` is how long the instance still needs to finish sending KV to other instances.
+    # `sending_s` is the time until the instance finishes its outgoing KV transfers.
     sending_s: float = 0.0
 
 
@@ -88,9 +88,8 @@ def expect(
 ) -> list[Route]:
     """Predicts the cache hits and TTFT of the prompt on each candidate instance.
 
-    Under the kvcache_centric policy, an instance may first copy a longer cached prefix from a peer.
-    Popular prefixes spread that way. With a `balancing_threshold` of 2, the peer's prefix must be
-    over twice as long as the local one.
+    The kvcache_centric policy spreads popular prefixes by copying them between instances. The
+    remote prefix must be over `balancing_threshold` times as long as the local prefix.
     """
     if router == "kvcache_centric":
         return _kvcache_centric(prompt, candidates, cost, balancing_threshold)

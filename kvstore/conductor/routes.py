@@ -11,10 +11,10 @@ from typing import Final
 RESPONSES: Final = "/v1/responses"
 MESSAGES: Final = "/v1/messages"
 
-# Requests to these routes get cache-aware routing, and can be disaggregated.
+# These endpoints support cache-aware routing and prefill/decode disaggregation.
 SCHEDULED: Final = ("/v1/completions", "/v1/chat/completions", RESPONSES, MESSAGES)
 
-# These routes only prefill, so they are kept off decode engines, where they would stall decoding.
+# Keep these prefill-only requests away from decode engines, because a prefill stalls decoding.
 PREFILL_ONLY: Final = (
     "/classify",
     "/encode",

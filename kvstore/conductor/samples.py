@@ -49,10 +49,9 @@ class _Cell:
 
 
 def read_samples(file: Path, columns: Sequence[str]) -> npt.NDArray[np.float64]:
-    """Reads timing samples from a CSV file, and returns an array with one row per sample.
+    """Reads the given columns of a CSV file into an array with one row per timing sample.
 
-    Only the named `columns` are read. The last of them must hold the measured time in seconds. A
-    bad cell raises InvalidArgument, whose message gives the line, the column and the cause.
+    `columns[-1]` must be the measured time in seconds. A bad cell raises InvalidArgument.
     """
     # Decoding errors are tolerated, because a title above the header may be in any encoding.
     lines = read_text(file, errors="replace").split("\n")
@@ -158,7 +157,7 @@ def _cells(
 
 
 def _check_length(place: _Cell, row: list[str], names: list[str], separator: str) -> None:
-    """Rejects a row that has extra cells because an unquoted number contains the separator."""
+    """Rejects a row if an unquoted number, such as 1,024, seems to be split over two cells."""
     if separator in ", " and len(row) > len(names) and row[len(names)].isdigit():
         raise replace(place, column=len(names) + 1, name="unnamed").refuse(
             f"the row has more cells than the header's {len(names)}; put a number with a decimal "

@@ -36,10 +36,10 @@ class Identity:
 
     namespace: bytes
     node: str  # `node` is the address of the engine's local store node.
-    host: str  # If `node` is empty, every store node on `host` counts as local to the engine.
-    # `groups` lists the KV cache groups as (index, block size, TP shards), with the main one first.
-    groups: tuple[tuple[int, int, int], ...]  # An ordinary model with one group leaves this empty.
-    # The engine can also load KV from these namespaces, which use other pipeline-parallel layouts.
+    host: str  # If the engine reports no node address, its local nodes are found by `host`.
+    # Each KV cache group is (index, block size, TP shards). Lookups start with the first group.
+    groups: tuple[tuple[int, int, int], ...]  # This is empty for an ordinary single-group model.
+    # The engine can also read these namespaces, which hold KV from other pipeline-parallel layouts.
     other_splits: tuple[bytes, ...] = ()
 
     @property
@@ -50,7 +50,7 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class EngineMetrics:
-    """Holds values from an engine's /metrics. The request counts cover all of its clients."""
+    """Holds values from an engine's /metrics. They include requests that bypassed the conductor."""
 
     running: int = 0
     waiting: int = 0

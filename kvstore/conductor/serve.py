@@ -51,7 +51,7 @@ STALLED_S: Final = 60.0  # A client that accepts no data for this long is discon
 CONNECT_S: Final = 5.0
 # Engines close idle connections after 5 s, so the proxy stops reusing them before that.
 KEPT_S: Final = 2.0
-# The proxy remembers which engine stores each /v1/responses result, for at most this many results.
+# The proxy maps /v1/responses ids to engines. The map holds at most this many ids.
 REMEMBERED_RESPONSES: Final = 1 << 16
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -97,7 +97,7 @@ class Proxy:
         for path in SCHEDULED:
             self.app.router.add_post(path, self._generate)
         for path in BROADCAST:
-            # GET is included because SGLang accepts it for many state-changing calls.
+            # In SGLang, even a GET can change the engine's state, so broadcast GETs too.
             for method in ("POST", "PUT", "DELETE", "GET"):
                 self.app.router.add_route(method, path, self._broadcast)
         self.app.router.add_get("/v1/models", self._models)
@@ -217,9 +217,9 @@ class Proxy:
             self._responses.popitem(last=False)
 
     async def _holding(self, request: web.Request, response: object) -> list[Engine]:
-        """Returns a list with the engine that stores this response id, or an empty list.
+        """Finds the engine that stores a response. Returns [engine], or [] if there is none.
 
-        An unknown id is looked up on all engines, because another conductor may have routed it.
+        An unknown response id may come from another conductor, so all engines are asked for it.
         """
         if not response or not isinstance(response, str):
             return []
@@ -239,7 +239,7 @@ class Proxy:
         pages = [page for page in pages if page.status == 200]
         lists = [read_models(page.body) for page in pages]
         if not any(each is not None for each in lists):
-            # No engine listed its models, so forward the request and let the client see the error.
+            # Every engine failed. Forward the request so that the client sees an engine's error.
             return await self._pass_on(request)
         cards = {name: card for each in lists for name, card in (each or {}).items()}
         joined = {"object": "list", "data": list(cards.values())}

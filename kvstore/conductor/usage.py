@@ -14,9 +14,9 @@ from typing import Any, Final
 
 # OpenAI's routes report cached tokens inside these fields of `usage`.
 _DETAILS: Final = ("prompt_tokens_details", "input_tokens_details")
-# A /v1/messages response splits its prompt length into `input_tokens` and these two cache counts.
+# In /v1/messages, the prompt length is the sum of `input_tokens` and these two fields.
 _CACHE_SHARES: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
-# This field of `kv_transfer_params` overrides the cached token count that vLLM reports in `usage`.
+# This field of `kv_transfer_params` tells vLLM how many cached tokens to report in `usage`.
 REMOTE_CACHED: Final = "remote_prefill_cached_tokens"
 Usage = dict[str, Any]
 
@@ -33,9 +33,8 @@ def usage_of(answer: Any) -> Usage | None:
 def counts_first_choice(body: dict[str, Any]) -> bool:
     """Returns whether vLLM will report an accurate number of cached tokens for this request.
 
-    With n > 1, later completions reuse the first one's KV, which inflates their cache hits. A
-    streamed response has the first completion's count, which is accurate. A non-streamed response
-    has the last completion's count.
+    With n > 1, only the first completion has an accurate count, because the others reuse its KV.
+    vLLM reports that count only when streaming.
     """
     return bool(body.get("stream")) or body.get("n") in (None, 1)
 

@@ -250,9 +250,9 @@ def headline(problems: Sequence[Problem]) -> str:
 
 
 def by_cause(problems: Sequence[Problem]) -> Iterator[tuple[str, Problem]]:
-    """Summarises health problems in one sentence per cause, such as one for all slow nodes.
+    """Groups health problems by cause, and yields (summary, first problem) for each group.
 
-    Yields each sentence with the first problem that it covers. `problems` must be sorted by cause.
+    `problems` must be sorted by cause.
     """
     for _, group in groupby(problems, lambda each: each.cause):
         same = list(group)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime, timezone
 from typing import Final, TextIO
 
-# Lines about clients connecting and disconnecting are limited to this many per SESSION_PERIOD_S.
+# At most this many routine events, such as "session opened", are logged per SESSION_PERIOD_S.
 SESSION_LINES_MAX: Final = 20
 SESSION_PERIOD_S: Final = 600.0
 
@@ -26,8 +26,8 @@ class Log:
     def write_events(self, events: Iterable[tuple[str, str, Mapping[str, object]]]) -> None:
         """Logs a server's events. Routine events such as "session opened" are rate-limited.
 
-        Call this regularly even if there are no events, so that the count of suppressed events gets
-        logged. Call it from one thread only.
+        This also logs how many events were suppressed, so call it regularly, even with no events.
+        It is not thread-safe.
         """
         if time.monotonic() - self._period_began_s >= SESSION_PERIOD_S:
             if (rest := self._session_lines - SESSION_LINES_MAX) > 0:

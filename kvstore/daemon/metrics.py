@@ -30,7 +30,7 @@ from kvstore.daemon.log import Log
 from kvstore.demand import TIERS, Demand
 from kvstore.errors import CannotListen
 
-# Most of these metrics are read by name from `Usage` or `Server.counts()`.
+# Most of these metric names are also field names in `Usage` or `Server.counts()`.
 NODE_GAUGES: Final = {
     "pool_bytes": "Size of the DRAM pool",
     "capacity_bytes": "Bytes of the pool that are populated so far",
@@ -134,10 +134,8 @@ ENGINE_COUNTERS: Final = {
 def node_figures(
     values: Mapping[str, int], state: Mapping[str, Any] | None = None
 ) -> Iterator[Metric]:
-    """Yields a node's metrics.
-
-    `state` comes from `Server.pool_state()`, and adds metrics such as the node's free space. Those
-    extra metrics exist only on a node that belongs to a cluster.
+    """Yields a node's metrics. A node in a cluster also exports gauges from `state`, which is the
+    result of `Server.pool_state()`.
     """
     wear = values["ssd_daily_bytes"] / max(1, values["ssd_capacity_bytes"])
     for name, words in NODE_GAUGES.items():
@@ -301,7 +299,7 @@ def health_figures(
 
 
 def tenant_figures(summary: Mapping[str, Any]) -> Iterator[Metric]:
-    """Yields usage metrics per tenant and model, and the quotas, from `Tenants.summary()`."""
+    """Converts `Tenants.summary()` to metrics on each tenant's usage and quotas."""
     for names, kind in ((TENANT_GAUGES, GaugeMetricFamily), (TENANT_COUNTERS, CounterMetricFamily)):
         for name, words in names.items():
             sums: Counter[tuple[str, str]] = Counter()
@@ -342,8 +340,8 @@ def demand_figures(demand: Demand) -> Iterator[Metric]:
 
 
 def tenant_demand_figures(demand: Demand, spaces: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
-    """Yields hit, miss and eviction counters per tenant and model. `spaces` comes from
-    `Tenants.namespaces()`.
+    """Yields the numbers of hits, misses and evictions for each tenant and model. `spaces` comes
+    from `Tenants.namespaces()`.
     """
     for name, words, label in (
         ("hit_tokens", HIT_TOKENS, "tier"),
@@ -407,11 +405,11 @@ class _Figures(Collector):
 
 @dataclass(frozen=True, slots=True)
 class Private:
-    """Holds the callbacks for the HTTP pages with tenant names. These pages need authorization."""
+    """Holds the callbacks for HTTP pages that need authorization because they show tenant names."""
 
     allows: Callable[[str], bool]  # This callback checks a request's Authorization header.
     read: Callable[[], Iterable[Metric]]  # `read` returns the per-tenant metrics.
-    page: Callable[[bool], str]  # `page` renders the status page, with tenant names if passed True.
+    page: Callable[[bool], str]  # This renders the status page. Pass True to show tenant names.
 
 
 def _as_bearer(header: str) -> str:
@@ -461,8 +459,8 @@ def _with_probes(metrics: Callable[..., Any], unready: Callable[[], str]) -> Cal
 
 
 def _with_token_warning(inner: Callable[..., Any], log: Log) -> Callable[..., Any]:
-    """Wraps a WSGI app to log a warning when a remote host sends an access token. The metrics port
-    has no TLS, so the token travels unencrypted. Each host is logged once.
+    """Adds middleware that warns about unencrypted access tokens, once per remote host. The metrics
+    port has no TLS.
     """
     warned: set[str] = set()
 

@@ -35,7 +35,7 @@ from kvstore.transfer import Transfer, Transfers
 from kvstore.types import Status
 
 WRITER_SIZES: Final = (1, 2, 4, 8, 16)
-# To keep a lookup near 1 ms, check only about 16K keys of sliding-window or recurrent layers.
+# Limit the keys checked for sliding-window and recurrent layers, to keep a lookup near 1 ms.
 _SUFFIX_KEYS_MAX: Final = 16384
 _TOKENS_MAX: Final = 1 << 62
 
@@ -58,22 +58,22 @@ class GroupMatch:
         self, keys: GroupKeys, writers: list[npt.NDArray[np.uint16]], answered: bool
     ) -> None:
         self._keys = keys
-        # `_writers[group][block]` is how many TP ranks the block is split across, or 0 on a miss.
+        # `_writers[group][block]` is the block's number of TP shards, or 0 on a miss.
         self._writers = writers
         self.answered = answered
         self.disk_tokens = 0
 
     def writers(self, group: int) -> npt.NDArray[np.uint16]:
-        """Returns how many TP ranks each block of the KV group was split across when it was saved.
-        The entry is 0 if any rank's share of the block is missing.
+        """Returns the number of TP shards of each block in the KV group. The number is 0 if any of
+        the block's shards is missing.
         """
         return self._writers[group]
 
     def longest(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
-        """Returns the length in tokens of the longest prefix that is a hit in every KV group.
+        """Returns the length of the longest prefix that is cached in every KV group, in tokens.
 
-        The result is a multiple of every group's block size. It is 0 if the hit adds nothing to the
-        tokens that the engine already has.
+        The length is a multiple of every group's block size. Returns 0 if the engine already has
+        that whole prefix.
 
         computed: the number of leading tokens whose KV the engine already has. Most groups need no
             cached blocks for these tokens. The first full or latent group does, because its search
@@ -134,10 +134,7 @@ class GroupMatch:
     def _counted_pages(
         self, tokens: int, tables: Sequence[Sequence[int]], computed: int
     ) -> Sequence[int]:
-        """Returns the GPU pages to count as misses if their load fails.
-
-        The hit statistics track only one KV group, so the other groups' pages are left out.
-        """
+        """Returns the GPU pages that the hit statistics cover. Only one KV group is covered."""
         size = self._keys.groups[self._keys.primary].block_tokens
         return tables[self._keys.primary][computed // size : tokens // size]
 
@@ -146,7 +143,7 @@ class GroupMatch:
 
 
 class GroupMatcher:
-    """Starts prefix matches across the KV groups of one store. Any thread may call it."""
+    """Looks up a prompt's cached prefix in all KV groups. This class is thread-safe."""
 
     def __init__(self, keys: GroupKeys, native: _core.Store, transfers: Transfers) -> None:
         self._keys, self._native, self._transfers = keys, native, transfers
@@ -167,16 +164,15 @@ class GroupMatcher:
         ]
         divisions = {(group.kv_heads, group.shards or group.kv_heads) for group in sharded}
         self._mixed_sizes = bool(others) and len(divisions) > 1
-        # The server finds the prefix in the first KV group listed, so full attention goes first.
+        # Put full attention first, because the server takes the prefix length from the first group.
         self._order = sorted(range(len(keys.groups)), key=lambda number: number != keys.primary)
 
     def start(
         self, chain: KeyArray, *, again: bool, gaps: bool, counts_hit: bool = True
     ) -> PendingMatch:
-        """Starts a prefix lookup in the background, for at most the first BATCH_BLOCKS_MAX keys.
+        """Starts a prefix lookup in the background. Keys beyond BATCH_BLOCKS_MAX are ignored.
 
-        By default, the longest hit is recorded in the hit statistics. With `counts_hit=False`, the
-        caller must record the hit by calling `count_hit`.
+        If `counts_hit` is False, the caller must update the hit statistics with `count_hit`.
         """
         keys = self._keys
         counted = keys.groups[keys.primary].whole_prefix and not again
@@ -184,19 +180,18 @@ class GroupMatcher:
         def ask_again(match: GroupMatch) -> Transfer[GroupMatch] | None:
             """Repeats the lookup with more TP sizes, or returns None if that cannot help.
 
-            Block keys depend on the writer's TP size, which the reader must guess. To save work,
-            the server skips sizes that had no hits in the first KV group. It can thus miss a group
-            that has more KV heads and was split across more ranks.
-
-            The retry lists just one size for the first group, which turns that shortcut off.
+            A block's key depends on its number of TP shards. The first lookup tries only the TP
+            sizes that had hits in the first KV group. It can miss a group that has more KV heads
+            and therefore more shards.
             """
             if not self._lacks_sizes(match):
                 return None
+            # If the first KV group lists just one TP size, the server tries all sizes for the rest.
             sizes = [own[:1] if i == keys.primary else own for i, own in enumerate(self._sizes)]
 
             def joined(rest: GroupMatch) -> None:
                 rest._writers[keys.primary] = match.writers(keys.primary)
-                # The retry may have failed, so keep the hits that the original lookup found.
+                # Merge the hits of both lookups, in case the second lookup failed.
                 for number, row in enumerate(rest._writers):
                     np.copyto(row, match.writers(number), where=row == 0)
                 rest.answered, rest.disk_tokens = match.answered, match.disk_tokens
@@ -243,11 +238,7 @@ class GroupMatcher:
         return transfer
 
     def _lacks_sizes(self, match: GroupMatch) -> bool:
-        """Returns whether a second lookup might find a longer hit.
-
-        One KV group may have a hit while another group seems to lack those tokens. The missing
-        blocks may then be stored under a TP size that the server did not try.
-        """
+        """Returns whether the lookup may have missed blocks that were saved at another TP size."""
         keys = self._keys
         if not self._mixed_sizes or not len(held := np.flatnonzero(match.writers(keys.primary))):
             return False
@@ -255,13 +246,11 @@ class GroupMatcher:
         return match.longest() < end or not all(match.writers(i).any() for i in self._order)
 
     def _window(self, number: int) -> int:
-        """Returns the length of the KV group's attention window, in units of `spec.block_tokens`.
-        Returns 0 for full attention.
-
-        A hit stops short of the prompt's last token, so the hit's window also starts a little
-        earlier. The result includes a margin for that.
+        """Returns the size of the KV group's attention window, or 0 for full attention. The unit is
+        `spec.block_tokens`.
         """
         group, keys = self._keys.groups[number], self._keys
+        # Add a margin, because a cache hit must end before the prompt's last token.
         tokens = 0 if group.whole_prefix else max(group.window_tokens, 1) + keys.unit
         return min(-(-tokens // keys.spec.block_tokens), _core.BATCH_BLOCKS_MAX)
 
@@ -273,8 +262,8 @@ class GroupMatcher:
             self._count_incomplete(match, tokens)
 
     def count(self, chain: KeyArray, match: GroupMatch) -> None:
-        """Adds a match to the hit statistics from the client side. This is needed when the server
-        cannot work out the hit length itself, as for a model without full-attention layers.
+        """Records a lookup in the hit statistics. The server usually does this itself, but it
+        cannot for some models, such as those without full attention.
         """
         if not match.answered:
             return
@@ -282,15 +271,14 @@ class GroupMatcher:
         (asked,) = keys.of(chain[: _core.BATCH_BLOCKS_MAX], group, [0], keys.own_size(group))
         hits = min(len(asked), match.longest() // keys.groups[group].block_tokens)
         codes = bytes([Status.OK] * hits + [Status.MISS] * (len(asked) - hits))
-        # If the caller has already closed the store, skip the hit statistics.
         with contextlib.suppress(StoreClosed):
             self._native.count_lookup(asked, codes, chain=True, were_read=False)
 
     def _count_incomplete(self, match: GroupMatch, tokens: int) -> None:
-        """Corrects the hit statistics for blocks that were found but cannot be used.
+        """Reports unusable blocks that the server has counted as hits.
 
-        The server counts hits in only one KV group. For example, it may count 10 full-attention
-        blocks, while the sliding-window group allows a hit of only 6. This reports the other 4.
+        The server's count covers only one KV group. If that group has 10 cached blocks but another
+        group has only 6, then 4 blocks are unusable.
         """
         keys, group = self._keys, self._keys.primary
         found = int(np.append(match.writers(group) == keys.own_size(group), False).argmin())
@@ -299,11 +287,10 @@ class GroupMatcher:
             self._native.count_unread("incomplete", max(0, lacking))
 
     def _reaches(self, blocks: int) -> list[int]:
-        """Returns how much of the prompt to look up in each KV group, where 0 means all of it.
+        """Returns how many blocks to look up in each KV group, or 0 for no limit.
 
-        Checking every block of a long prompt is slow. Sliding-window and recurrent layers need only
-        the last blocks of a hit. For those layers, the server checks just the end of the cached
-        prefix. Lengths are in units of `spec.block_tokens`.
+        Sliding-window and recurrent layers need only the end of the cached prefix, so skipping
+        their earlier blocks saves time. A block here has `spec.block_tokens` tokens.
         """
         keys, size = self._keys, self._keys.spec.block_tokens
         partial = [i for i, group in enumerate(keys.groups) if not group.whole_prefix]
@@ -340,7 +327,7 @@ class PendingMatch:
         """Returns whether the match has finished, so that `wait` would not block."""
         if not self._transfer.done():
             return False
-        with contextlib.suppress(KvstoreError):  # A failed lookup raises its error later in `wait`.
+        with contextlib.suppress(KvstoreError):  # `wait` will raise the error later.
             self._follow()
         return self._transfer.done()
 

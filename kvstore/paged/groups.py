@@ -123,7 +123,7 @@ class KVGroup:
 
     @property
     def head_bytes(self) -> int:
-        """Returns the bytes of one head's K or V in a block, or 0 if the layout is unknown."""
+        """Returns the size of one head's K or V in a block, or 0 if the layout is unknown."""
         return 0 if self.layout else self.block_tokens * self.head_dim * DTYPE_BYTES[self.dtype]
 
     def first_needed(self, tokens: Any) -> Any:
@@ -186,10 +186,10 @@ class GroupSpec(BlockSpec):
 
     @property
     def parts(self) -> PartLayout:
-        """Returns the layout of a block's parts, each of which has its own checksum.
+        """Returns how a block is divided into parts. Each part has its own checksum.
 
-        A reader with a different TP size may load only some of a block's KV heads. Parts align with
-        heads where possible, so that such a reader can verify what it loads.
+        Parts align with KV heads where possible. A TP rank can then load and verify just its own
+        heads.
         """
         if not self.opaque:
             return self.groups[0].block_spec(self.world_size).parts
@@ -205,10 +205,10 @@ class GroupSpec(BlockSpec):
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Names consecutive blocks of one KV group to save or load. `pages[i]` holds block `first + i`.
+    """A range of blocks to save or load in one KV group. `pages[i]` holds block `first + i`.
 
-    writers: how many TP ranks each block was split across when it was saved. Only loads need this,
-        and `GroupMatch.spans` fills it in. By default, the split is assumed to be the reader's own.
+    writers: the number of TP shards of each block to load. `GroupMatch.spans` sets this. The
+        default is this engine's own number of shards.
     """
 
     group: int
@@ -235,7 +235,7 @@ class GroupKeys:
         self.groups = tuple(spec.groups) if isinstance(spec, GroupSpec) else (_only_group(spec),)
         # `unit` is the smallest number of tokens that fills whole blocks in every KV group.
         self.unit = math.lcm(*(group.block_tokens for group in self.groups))
-        # `primary` is the one KV group that keeps ordinary keys, so `match_prefix` can find it.
+        # `primary` is the only KV group that `match_prefix` sees. Its keys omit the group number.
         self.primary = next((i for i, g in enumerate(self.groups) if g.whole_prefix), 0)
 
     def own_size(self, group: int) -> int:
@@ -292,8 +292,8 @@ def shard_keys(
 ) -> npt.NDArray[np.uint8]:
     """Returns a KV group's block keys as an array of shape (ranks, blocks, 32).
 
-    Each key combines the block's prefix hash from `ends`, the group number, the rank and the TP
-    size `size`. With `group=None`, the group number is left out, which gives ordinary block keys.
+    `ends` has each block's prefix hash, and `size` is the TP size. Pass `group=None` to get keys
+    without a group number.
     """
     words = ends.copy()
     words.view(np.uint32)[:, -1] = 0

@@ -92,7 +92,7 @@ class LayerCall:
 class _Steps(Generic[T]):
     """The base class of layer-wise transfers, which run as a series of tasks on an executor.
 
-    Ctrl-C during a wait cancels the transfer, and is re-raised once the pages are no longer in use.
+    Ctrl-C cancels a transfer during `wait`. The interrupt is raised after all copying has stopped.
     """
 
     def __init__(self, call: LayerCall) -> None:
@@ -112,7 +112,7 @@ class _Steps(Generic[T]):
         return (self._ended_s or time.monotonic()) - self._began_s
 
     def done(self) -> bool:
-        """Returns whether the transfer has finished, so that the engine may use the pages again."""
+        """Returns whether the transfer has finished. If so, the engine may use the pages again."""
         return self._result is not None or self._error is not None
 
     def wait(self, timeout: float | None = None) -> T:
@@ -187,7 +187,7 @@ class LayerSave(_Steps[PutResult]):
         self._missing = set(range(len(self._band_of)))
         self._grants: _core.Grants | None = None
         self._open = True
-        # `_early` queues layer writes until a node has reserved memory for the blocks.
+        # Pending writes are kept in `_early` until a node has reserved memory for the blocks.
         # The `_changed` lock guards `_early`.
         self._early: list[tuple[Any, ...]] | None = []
         reserver.submit(self._begin, reserve)
@@ -213,7 +213,7 @@ class LayerSave(_Steps[PutResult]):
             raise InvalidArgument(f"layer {layer} cannot be saved: {why}")
         band = self._band_of[layer]
         if len(self._missing.intersection(band.layers)) == 1:
-            # The copy must wait for the caller's CUDA stream, so make its buffers on this thread.
+            # `buffers` uses the current CUDA stream, so it must run on the caller's thread.
             self._then(self._write, band, band.pages.buffers(self._pages, False))
         self._missing.remove(layer)
 
@@ -231,10 +231,11 @@ class LayerSave(_Steps[PutResult]):
         self._end(lambda: self._failed(Status.CANCELLED))
 
     def wait(self, timeout: float | None = None) -> PutResult:
-        """Waits for the save and returns its result. An uncommitted save is aborted first. Raises
-        TimeoutError after `timeout` seconds, and the errors of `Store.put`.
+        """Waits for the save and returns its result. Call `commit` first, or the save is aborted.
+
+        Raises TimeoutError after `timeout` seconds. Other errors are the same as for `Store.put`.
         """
-        # Leave a failed save open, so that the engine can keep calling `layer` without an error.
+        # Do not abort a save that has already failed, because the engine may still call `layer`.
         if not self.done():
             self.abort()
         return super().wait(timeout)
@@ -295,9 +296,8 @@ class LayerSave(_Steps[PutResult]):
 class LayerLoad(_Steps[GetResult]):
     """Loads and verifies a cached prefix layer by layer. `load_layers` returns this object.
 
-    Blocks on SSD must pass through the node's DRAM. If they do not all fit, they are loaded in
-    batches. The engine needs each layer for all blocks, so even layer 0 is ready only during the
-    last batch.
+    A prefix on SSD may be too large for the node's DRAM. It is then loaded in batches of blocks,
+    and no layer is ready before the last batch.
     """
 
     def __init__(
@@ -315,16 +315,16 @@ class LayerLoad(_Steps[GetResult]):
         # `_good` is the number of leading blocks that were found and have had no read error so far.
         # `_arrived` is the number of layers loaded so far.
         self._good = self._arrived = 0
-        # Set up every layer's copy now, or it would also wait for kernels that are queued later.
+        # A copy waits for all kernels queued before it, so set up all copies as early as possible.
         self._buffers = [band.pages.buffers(call.pages, True) for band in call.bands]
         self._then(self._lookup)
 
     def wait_layer(self, layer: int, timeout: float | None = None) -> int:
-        """Waits until layers 0 to `layer` have loaded, and returns the length of the loaded prefix
-        in blocks.
+        """Waits for layers 0 to `layer`, and returns the number of leading blocks that were loaded.
 
-        A later layer may still fail, so only `wait` confirms that a page is complete. Raises
-        TimeoutError after `timeout` seconds, and the errors of `Store.get`.
+        A later layer may still fail, so call `wait` for the final result.
+
+        Raises TimeoutError after `timeout` seconds. Other errors are the same as for `Store.get`.
         """
         layer = self._checked(layer)
         self._wait_for(lambda: self._arrived > layer or self.done(), timeout)
@@ -375,14 +375,11 @@ class LayerLoad(_Steps[GetResult]):
         return None
 
     def _begin_next_pass(self) -> None:
-        """Releases the finished batch's leases, and starts loading the next batch of blocks.
-
-        The first batch has already waited for the engine's pending CUDA work, so later batches skip
-        that wait.
-        """
+        """Releases the current batch of blocks, and starts loading the next batch."""
         self._release()
         self._first = self._good
         pages = self._pages[self._first :]
+        # Only the first batch of blocks needs to wait for the engine's CUDA stream.
         self._buffers = [band.pages.buffers(pages, True, False) for band in self._bands]
         self._then(self._lookup)
 

@@ -21,11 +21,10 @@ KeyArray = npt.NDArray[np.uint8]
 
 
 class SharedShard:
-    """Finds the keys of blocks that several TP ranks have in common.
+    """Lets TP ranks with identical KV share one stored block.
 
-    For example, 8 ranks with 2 KV heads hold only 2 distinct versions of each block. Each version
-    is stored once, under the key that it would have at TP 2. This class translates a rank's own
-    keys to those keys. It handles only one KV group, `GroupKeys.primary`.
+    For example, a model with 2 KV heads has only 2 distinct shards, even at TP 8. All 8 ranks then
+    use the block keys of TP 2. Only the KV group `GroupKeys.primary` is handled.
     """
 
     def __init__(self, keys: GroupKeys, native: _core.Store) -> None:
@@ -41,24 +40,22 @@ class SharedShard:
         return cls(keys, native) if keys.own_size(keys.primary) < spec.world_size else None
 
     def aliases(self, keys: KeyArray) -> KeyArray:
-        """Translates this rank's keys to the keys that it shares with other ranks.
+        """Replaces this rank's keys with the shared keys that all ranks with identical KV use.
 
-        Ranks with identical KV store each block only once, under a shared key. Any key that belongs
-        to another rank is returned unchanged.
+        Other keys are left unchanged.
         """
         own = Keys(keys).with_rank(self._spec.rank, self._spec.world_size).array
         shared = Keys(keys).with_rank(self._shard, self._size).array
         return np.where((keys == own).all(axis=1, keepdims=True), shared, keys)
 
     def stored(self, keys: KeyArray) -> KeyArray:
-        """Returns the key under which to read each block.
+        """Returns the key to read for each block.
 
-        Ranks with identical KV normally store a block once, under a common key. However, a plain
-        `put` writes under the rank's own key, and so did release 0.4. The rank's own key is
-        preferred if the store has it.
+        Ranks with identical KV normally share one key. A block saved by `put` or by release 0.4 has
+        a per-rank key instead. The per-rank key is tried first.
         """
         found = self.aliases(keys)
-        # If the node is unavailable, the caller's next request reports the error.
+        # It is safe to ignore a dead node here, because the next request will report it.
         with contextlib.suppress(NodeUnavailable):
             held = np.fromiter(self._native.exists(keys), np.bool_, len(keys))
             found[held] = keys[held]
@@ -67,9 +64,8 @@ class SharedShard:
     def matched(self, chain: KeyArray, skip: int, ranks: int) -> tuple[KeyArray, int]:
         """Returns the keys and the number of ranks to use for a prefix lookup.
 
-        Ranks with identical KV may have stored one copy each, or a single common copy. A lookup
-        across ranks can search for only one of these forms. This checks which form the block at
-        index `skip` has, and assumes the same for the whole prompt.
+        A lookup across TP ranks cannot mix per-rank keys and shared keys. It uses per-rank keys if
+        the store has `chain[skip]`.
         """
         found = self.stored(chain)
         if ranks == 1:

@@ -66,8 +66,8 @@ class Gpu:
         return self._make("cuMemGetInfo_v2", byref(c_uint64()))
 
     def allocate_virtual(self, size: int) -> int:
-        """Allocates GPU memory as one virtual range over many physical allocations, like vLLM's KV
-        cache, and returns its address.
+        """Allocates GPU memory and returns its address. Like vLLM's KV cache, the memory is one
+        virtual range that is backed by many physical allocations.
         """
         # The array has the layout of CUDA's CUmemAllocationProp.
         properties = (c_int * 8)(_PINNED, 0, _ON_DEVICE, self._number)

@@ -26,7 +26,7 @@ from kvstore.qualify.driver import Bytes, DeviceBytes, Gpu
 LAYOUTS: Final = {
     # The layout of Llama-70B at TP 8 exercises the gather/scatter kernel.
     "attention": (80, (2, 64, 256), (256, 512, 1)),
-    # DeepSeek-V3 has large contiguous pages, so its layout tests batched DMA copies.
+    # The large contiguous pages of DeepSeek-V3 exercise the batched DMA path.
     "latents": (61, (64 * 1152,), (1,)),
 }
 _ROUNDS: Final = 5
@@ -36,7 +36,7 @@ _POLL_S: Final = 0.001
 
 
 class _Pages:
-    """Saves and loads a rank's GPU memory as KV pages, over its own store connection."""
+    """Holds test KV pages on a GPU, and a store connection for saving and loading them."""
 
     def __init__(self, rank: Rank, layout: str, address: str, transport: str) -> None:
         layers, shape, strides = LAYOUTS[layout]
@@ -66,8 +66,8 @@ class _Pages:
         self.store.remove(self.keys)
 
     def is_stored_as(self, memory: Bytes) -> bool:
-        """Reads the last block back from the store, and returns whether it matches the GPU page
-        that it was saved from. `memory` is a host copy of the GPU's pages.
+        """Spot-checks a save by comparing one stored block with its GPU page. `memory` is a host
+        copy of all GPU pages.
         """
         pages = np.lib.stride_tricks.as_strided(memory, self._shape, self._strides)
         expected = pages[:, self._numbers[-1]].tobytes()
@@ -167,7 +167,7 @@ class Rank:
         for pages in self._pages.values():
             while not pages.store.match_prefix(pages.keys).answered:
                 time.sleep(_POLL_S)
-        # A background thread registers the node's memory with CUDA, so give it time to wake up.
+        # Wait for the background thread to start registering the node's memory with CUDA.
         time.sleep(_core.timing_s("maintenance_idle"))
         while _core.is_pinning():
             time.sleep(_POLL_S)
@@ -177,14 +177,10 @@ class Rank:
         return self._pages["attention"].store.transport_reason
 
     def wrong_layouts(self) -> list[str]:
-        """Saves and reloads pages in each KV layout, and returns the layouts that came back wrong.
-
-        A transfer must wait for earlier work on the CUDA stream. To test that, this queues kernels
-        that zero the pages before each transfer. A transfer that starts too early ends up with
-        zeros.
-        """
+        """Saves and reloads pages in each KV layout. Returns the layouts that came back corrupt."""
         wrong = []
         for layout, pages in self._pages.items():
+            # These kernels zero the pages, to catch a transfer that ignores CUDA stream order.
             self._queue_kernels()
             self.gpu.copy(self.memory, self._pattern.ctypes.data, self.size)
             pages.save()
@@ -215,8 +211,8 @@ class Rank:
         return pages.size / _median_s(lambda: pages.cache._pages.move_unchecked(flat, to_gpu)) / 1e9
 
     def store_speed(self, to_gpu: bool, layout: str) -> float:
-        """Returns the speed in GB/s of loads from the store if `to_gpu` is set, or else of saves.
-        REQUIRES: a layout's saves are measured before its loads.
+        """Returns the store's throughput in GB/s. `to_gpu` selects loading instead of saving.
+        REQUIRES: for each layout, measure saving before loading.
         """
         pages = self._pages[layout]
         if not to_gpu:

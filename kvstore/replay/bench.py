@@ -227,7 +227,7 @@ def spec_of(block_bytes: int) -> BlockSpec:
 
 
 def _open_routes(options: BenchOptions, spec: BlockSpec, stack: ExitStack) -> list[_Route]:
-    """Opens a store over each transport, and starts a node if one is needed and none was given."""
+    """Opens one store for each transport. Starts a temporary node if necessary."""
     dram = _pool_bytes(options.block_bytes, options.blocks)
     addresses = dict.fromkeys(options.transports, options.connect)
     token: Path | bytes | None = options.token_file
@@ -414,7 +414,7 @@ class _Bench:
                 times = run(work[0]) + [each for other in others for each in other.result()]
                 return time.perf_counter() - began, times
             finally:
-                stop.set()  # If this thread leaves on an error or Ctrl-C, stop the others too.
+                stop.set()  # Stop the other threads after an error or Ctrl-C.
 
     def report(self, routes: list[_Route]) -> BenchReport:
         options = self.options

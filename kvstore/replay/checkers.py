@@ -43,14 +43,15 @@ class Difference:
 def make_payload(
     ids: npt.ArrayLike, block_bytes: int, *, generation: int = 0, out: Uint8Array | None = None
 ) -> Uint8Array:
-    """Generates test data as a uint8 array of shape (len(ids), block_bytes). Ids must fit in 64
-    bits.
+    """Generates test data as a uint8 array of shape (len(ids), block_bytes).
 
-    Every 64-bit word depends on the block id, the word's position and the seed `generation`. A
-    reader can therefore detect a swapped, shifted, truncated or zeroed block.
+    Every 64-bit word depends on its block and position, so misplaced or lost data is detected.
 
-    If `out` is given, it must have exactly that shape, and is filled and returned. Raises
-    InvalidArgument for invalid arguments.
+    ids: the 64-bit block ids.
+    generation: the random seed.
+    out: an optional array for the result.
+
+    Raises InvalidArgument for invalid arguments.
 
     Word j is mix(id, generation, block_bytes) + (j + 1) * step modulo 2^64, in little endian. The
     last word is cut to fit the block.
@@ -141,15 +142,15 @@ def _pieces(mixed: Uint64Array, block_bytes: int) -> Iterator[tuple[slice, slice
 
 
 class OrphanCounter:
-    """Counts evictions from the middle of a cached prefix, which make the later blocks unreachable.
+    """Counts the evictions that leave a hole in a cached prefix.
 
-    The caller reports every put and eviction in order, so the count is independent of the store's
-    own bookkeeping.
+    This is an independent check of the store. The caller must report every put and eviction in
+    order.
     """
 
     def __init__(self) -> None:
         self.orphaned = 0
-        # `_held` maps each stored block's key to the previous key in its prompt, or to b"" if none.
+        # `_held` maps each stored key to its parent in the prefix tree. The root is b"".
         self._held: dict[bytes, bytes] = {}
         # `_num_children` counts each block's stored children in the prefix tree.
         self._num_children: Counter[bytes] = Counter()

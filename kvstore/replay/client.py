@@ -236,7 +236,7 @@ class Client:
 
 
 def settle(store: Any) -> None:
-    """Waits until background eviction has reached its free space target. Raises on a timeout."""
+    """Waits until background eviction has freed enough space. Raises on a timeout."""
     if not store.settle(timeout=SETTLE_TIMEOUT_S):
         raise KvstoreError(f"eviction did not catch up in {SETTLE_TIMEOUT_S:g} s")
 

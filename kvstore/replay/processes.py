@@ -107,7 +107,7 @@ class Child:
         return KvstoreError(": ".join([f"the {self.name} ended early ({how})", *said]))
 
     def stop(self) -> None:
-        """Stops the child by closing its stdin, and kills it after STOP_TIMEOUT_S."""
+        """Closes the child's stdin to make it exit. Kills the child if that takes too long."""
         assert self.process.stdin is not None
         with suppress(BrokenPipeError):  # Flushing buffered input fails if the child is dead.
             self.process.stdin.close()
@@ -144,7 +144,7 @@ def _secret(folder: Path) -> Iterator[tuple[bytes, tuple[str, ...]]]:
 
 
 def _address(child: Child) -> str:
-    """Waits until a child server listens, and returns the address that it prints first."""
+    """Waits for a child server to print its listening address, and returns that address."""
     with selectors.DefaultSelector() as selector:
         selector.register(child, selectors.EVENT_READ)
         while True:
@@ -169,9 +169,9 @@ def running_node(folder: Path, *arguments: str) -> Iterator[tuple[NodeAddress, C
 def running_cluster(
     folder: Path, nodes: int, *arguments: str
 ) -> Iterator[tuple[NodeAddress, list[Child]]]:
-    """Runs a master and `nodes` nodes, and waits until all have joined.
+    """Starts a cluster, and yields its address and its processes, with the master first.
 
-    The master is the first child. "{number}" in `arguments` is replaced with each node's number.
+    `arguments` are passed to every node, with "{number}" replaced by the node's number.
     """
     with ExitStack() as stack:
         with _secret(folder) as (token, flags):
@@ -316,8 +316,8 @@ class _Run:
             client.write([setup, *map(astuple, tasks), None])
 
     def collect(self) -> tuple[list[ReplayCounters], set[str]]:
-        """Waits until all clients have connected, and then tells them to begin. When all have
-        finished, returns their counters and the transports that they used.
+        """Starts the replay once all clients have connected, and waits for it to finish. Returns
+        the clients' counters and transport names.
         """
         ready: dict[Child, str] = {}
         tallies: dict[Child, ReplayCounters] = {}

@@ -26,11 +26,9 @@ PROMPT_TOKENS_MAX: Final = 1 << 24
 
 
 class Recording:
-    """Polls the servers for their prefix lookups, and yields them as trace requests in time order.
+    """Records the servers' prefix lookups as a trace, until the `over` callback returns True.
 
-    Recording stops when the `over` callback returns True. A failed server is retried, with one
-    warning per outage. `lost` counts the lookups that were dropped, for example because a server's
-    buffer was full or a prompt was too long.
+    If a server fails, this warns once and keeps retrying.
     """
 
     def __init__(
@@ -49,7 +47,7 @@ class Recording:
         self._arrivals = itertools.count()
         self._began_s: float | None = None
         self._last_ms = 0
-        self.lost = 0
+        self.lost = 0  # `lost` counts the lookups that could not be recorded.
         for server in servers:
             self._connect(server)
 
@@ -67,7 +65,7 @@ class Recording:
             for server in [*self._links, *self._retry_s]:
                 for match in self._poll_or_retry(server):
                     heapq.heappush(waiting, match)
-            # Servers are polled one by one, so the newest lookups wait a round to be put in order.
+            # Hold back the newest lookups, because another server may still report earlier ones.
             while waiting and (last or waiting[0][0] <= polled_s):
                 at_s, _, block_tokens, names = heapq.heappop(waiting)
                 yield self._request(at_s, block_tokens, names)
@@ -99,15 +97,11 @@ class Recording:
                 self.lost += 1
 
     def _request(self, at_s: float, block_tokens: int, hashes: bytes) -> Request:
-        """Converts a recorded prefix lookup to a trace request with 512-token blocks.
-
-        The store may use another block size, so its blocks do not map one-to-one to trace blocks.
-        Two trace blocks get the same id if they end at the same token position inside the same
-        stored block.
-        """
+        """Converts a recorded prefix lookup to a trace request with 512-token blocks."""
         names = np.frombuffer(hashes, "<u8")
         tokens = len(names) * block_tokens
         ends = [*range(BLOCK_TOKENS, tokens, BLOCK_TOKENS), tokens]
+        # Identify each trace block by its end position and the store's block hash at that position.
         ids = (
             self._ids.setdefault((int(names[(end - 1) // block_tokens]), end), len(self._ids))
             for end in ends

@@ -38,10 +38,10 @@ from kvstore.replay.client import (
 )
 from kvstore.replay.workload import Request, TraceSummary, summarize
 
-# To avoid eviction, ask the store to keep only 1 block free (0 would mean "use the default").
+# To avoid eviction, use the smallest free-space reserve: 1 block. (0 would select the default.)
 UNLIMITED_RESERVE: Final = 1
 DISK_ALIGN: Final = 4096
-# The SSD tier always keeps some space free, so add 256 MiB to the capacity that the trace needs.
+# The SSD tier never fills up completely, so give it 256 MiB of headroom.
 SSD_SPARE: Final = 256 << 20
 CLIENTS_MAX: Final = 256
 NODES_MAX: Final = 64
@@ -149,7 +149,7 @@ class ReplayReport:
     blocks_left: int
     verified_bytes: int
     wrong_bytes: int
-    # `unread_blocks` counts the cache hits that could not be read, by error status.
+    # `unread_blocks` maps each error status to the number of cached blocks that failed to load.
     unread_blocks: dict[str, int]
     unstored_blocks: dict[str, int]  # Blocks whose put failed are counted here by error status.
     mismatches: tuple[Mismatch, ...]
@@ -176,9 +176,8 @@ class ReplayReport:
 def pool_size(options: ReplayOptions, summary: TraceSummary) -> PoolSize:
     """Returns the size of a node's DRAM pool for a replay.
 
-    The pool holds the requested capacity, plus room for each client to put the longest prompt.
-    Eviction frees that extra room before each lookup, so the hit ratio is not inflated. With no
-    capacity limit, the pool fits every block of the trace.
+    The pool has extra room for puts in progress. That room is emptied before each lookup, so it
+    does not inflate the hit ratio.
     """
     kept = options.capacity_blocks or summary.distinct_blocks
     # The capacity limit applies to the whole cluster, so each node gets an equal part.
