@@ -33,7 +33,7 @@ class InvalidArgument(KvstoreError, ValueError):
 
 
 class SpecMismatch(InvalidArgument):
-    """An array has the wrong dtype or shape for this store, or keys belong to another namespace."""
+    """An array has the wrong dtype or shape, or a key has the wrong namespace."""
 
 
 class BlockTooLarge(InvalidArgument):
@@ -61,8 +61,8 @@ class LeaseRevoked(KvstoreError):
 
 
 class ViewsRefused(KvstoreError):
-    """Zero-copy views are unavailable; use `read` instead. Either the transport does not support
-    views, or they would hold too much of the node's memory (see `view_fraction`).
+    """The store cannot provide zero-copy views; use `read` instead. This happens if the transport
+    does not support views, or if they would exceed `view_fraction` of the node's memory.
     """
 
 
@@ -93,8 +93,8 @@ class DiskUnavailable(KvstoreError):
 
 
 class DeviceFailed(KvstoreError):
-    """A GPU or its driver failed during a call; the message has the driver's error. Blocks that
-    were already stored remain, and the content of a get's targets is undefined.
+    """A GPU or its driver reported an error, which the message quotes. Stored blocks are not
+    affected. After a failed get, the output buffers may contain garbage.
     """
 
 

@@ -22,11 +22,10 @@ class Match:
     """The result of a prefix lookup, which says how much of a prompt is cached. To read the blocks,
     lease them using `with match as hit`.
 
-    blocks: the number of cached blocks, counted from the lookup's `skip_blocks`.
-    by_node: maps each node's address to the prefix length on that node, longest first. An embedded
-        store has the address "local". The whole prefix can be longer, because it may span several
-        nodes.
-    on_disk: how many of its blocks must first be read from an SSD.
+    blocks: the length of the cached prefix in blocks, excluding the lookup's `skip_blocks`.
+    by_node: maps each node's address to the prefix length on that node, longest first. Several
+        nodes together may hold a longer prefix. An embedded store has the address "local".
+    on_disk: how many of the blocks must first be read from an SSD.
     answered: False if no server could be reached, which counts as a miss.
     """
 
@@ -99,9 +98,9 @@ class Match:
 
 class Hit:
     """A context manager that leases the blocks of a prefix match, so that they are safe to read.
-    Blocks can be evicted before the lease starts, so a hit may be shorter than its match.
+    If blocks were evicted since the lookup, the hit is shorter than the match.
 
-    held: whether the lease stayed valid until the hit was closed. It is None while the hit is open.
+    held: whether the lease stayed valid until `close`. It is None while the hit is open.
     """
 
     __slots__ = ("_leases", "_lengths", "_spec", "_timeout_ns", "_views", "held")
@@ -133,8 +132,8 @@ class Hit:
         """Copies the leased blocks into `out`, starting at block `first`, and verifies checksums.
 
         `out` is a buffer or a list of buffers, as in `Store.get`. Copying stops when `out` is full.
-        Spare buffers are left untouched, and get the status MISS.
-        Raises SpecMismatch, or LeaseRevoked if the node reclaimed the memory of an expired lease.
+        Unused buffers keep their contents, and get the status MISS.
+        Raises SpecMismatch or LeaseRevoked.
         """
         check_shape(self._spec, out)
         return self._read(out, first, 0, _TO_THE_END, self._spec.block_bytes)
@@ -171,13 +170,13 @@ class Hit:
         return GetResult(codes, nbytes)
 
     def views(self) -> list[list[memoryview]]:
-        """Gives read-only access to the blocks in the node's memory, without copying them.
+        """Returns a list of read-only, zero-copy memoryviews for each block.
 
-        Returns a list of memoryviews for each block, usually just one. The blocks stay leased while
-        any view is in use, for example by a numpy array. Checksums are not verified; call `verify`
-        for that. A forked child does not inherit the memory, and crashes (SIGSEGV) if it touches a
-        view.
-        Raises ViewsRefused beyond `view_fraction` of the pool, and over TCP or UCX.
+        Most blocks have just one view. The blocks stay leased while any view is in use. Call
+        `verify` to check the data, because this method skips the checksums.
+
+        Using a view in a forked child causes a segfault.
+        Raises ViewsRefused over TCP or UCX, or if views would exceed `view_fraction` of the pool.
         """
         views = self._leases.views()
         self._views += [view for block in views for view in block]

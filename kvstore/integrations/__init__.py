@@ -30,7 +30,7 @@ class _AliasImporter:
     """An import hook that resolves a module's old name to the module at its new location."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        # mypy wants a subclass of Loader, but Python needs only the two methods below.
+        # This object also acts as the module loader. Only mypy requires it to inherit from Loader.
         return ModuleSpec(name, self) if name in _ALIASES else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:

@@ -34,7 +34,7 @@ class Room:
 
 
 def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
-    """Returns the available memory of the host and the cgroup, for sizing an engine's own node.
+    """Returns how much memory is available on the host and in this process's cgroup.
 
     With `huge_pages`, only the reserved huge pages count. Tests pass a fake file system as `root`.
     """
@@ -48,20 +48,19 @@ def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
         return [host, Room(memory["of_cgroup"], of_pod or of_host)]
     contained = any((top / name).exists() for name in _CONTAINER_FILES)
     contained |= any(name in os.environ for name in _CONTAINER_VARIABLES)
-    # A container may have a memory limit that we cannot read, so assume that no memory is free.
-    # A node that exceeded the container's memory limit would get the engine OOM-killed.
+    # In a container with an unknown memory limit, a large node could get the engine OOM-killed.
+    # To be safe, report no free memory when the limit is unknown.
     return [Room(0, of_host) if contained or host.spare_bytes == _NOT_KNOWN else host]
 
 
 def private_bytes(cache_bytes: int, gpus: int, rooms: list[Room], utilization: float = 1) -> int:
     """Returns the default DRAM size of the node that an engine starts for itself.
 
-    The goal is twice the engine's own cache, and the minimum is 4 GiB. To avoid running out of
-    memory, a host's engines share half of the available memory. For example, an engine with 2 of
-    the 8 GPUs gets up to a quarter of that half.
+    The size is twice the engine's own cache if memory allows, and always at least 4 GiB.
     """
     # If this engine uses 1/n of a GPU's memory, assume that n engines share the GPU.
     engines = max(1, int(1 / utilization))
+    # Leave half of the free memory as a safety margin. Engines share the rest by GPU count.
     shares = [
         room.spare_bytes // (2 * engines) * min(gpus, room.gpus) // room.gpus for room in rooms
     ]
@@ -76,13 +75,10 @@ def advised_size(cache_bytes: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Capacities:
-    """Compares a store's capacity (DRAM plus SSD) with that of an engine's own cache.
+    """Compares a store's capacity with that of an engine's own cache."""
 
-    `engine_bytes` is how much space the store would need to hold the engine's whole cache.
-    `store_bytes` is 0 if the store has not answered.
-    """
-
-    store_bytes: int
+    store_bytes: int  # `store_bytes` includes DRAM and SSD. It is 0 if the size is unknown.
+    # `engine_bytes` is the space that the engine's whole cache would take up in the store.
     engine_bytes: int
     token_bytes: float
 

@@ -75,7 +75,7 @@ class Connection:
     def describe(self, spec: kvstore.BlockSpec, facts: Mapping[str, str]) -> kvstore.Store:
         """Uploads a hash of each engine setting, so that `kvstore explain` can compare engines.
 
-        The server may not be running yet, so keep the returned client open to let it retry.
+        Returns a client. Keep it open, so that it can retry the upload if the server is not up yet.
         Raises the same errors as `connect`.
         """
         return self.connect(facts_spec(spec, facts), connections=1)
@@ -108,7 +108,7 @@ class Throttle:
         self._next_s: dict[str, float] = {}
 
     def due(self, kind: str) -> bool:
-        """Returns whether this kind of message may be logged now, and if so counts it as logged."""
+        """Returns True at most once per interval for each kind of message."""
         with self._lock:
             now = time.monotonic()
             if now < self._next_s.get(kind, now):

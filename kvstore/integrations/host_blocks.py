@@ -24,7 +24,7 @@ from kvstore.types import KEY_BYTES
 ABSENT, DRAM, SSD = 0, 1, 2  # `Store.watch` returns these tier numbers.
 BLOCKS_MAX: Final = 1 << 18
 # We keep watching a block that is absent from this host, because a replica may still arrive.
-# Blocks that this host does not store may use up to 1/8 of the tracking table.
+# Absent blocks are limited to 1/8 of `blocks_max`.
 ABSENT_SHARE: Final = 8
 
 
@@ -41,7 +41,7 @@ class Block:
     reported_tier: int = ABSENT
 
     def chains(self) -> set[bytes]:
-        """Returns the block's prefix hashes, by stripping the rank and world size from each key."""
+        """Extracts the prefix hash from each of the block's keys."""
         return {self.keys[at : at + CHAIN_BYTES] for at in range(0, len(self.keys), KEY_BYTES)}
 
 
@@ -69,12 +69,9 @@ class HostBlocks:
         return len(self._blocks)
 
     def add(self, block: Block) -> None:
-        """Starts tracking a block.
-
-        The block replaces any tracked block with the same name. It inherits the old block's tier,
-        so the replacement is not reported as a change.
-        """
+        """Starts tracking a block, and replaces any older block with the same name."""
         if (known := self._blocks.get(block.name)) is not None:
+            # Keep the old tier, so that replacing a block is not reported as a tier change.
             block.tier = known.tier
             self._forget(known)
         if (pending := self._unreported.pop(block.name, None)) is not None:
@@ -86,11 +83,8 @@ class HostBlocks:
         self._unsure[block] = None
 
     def touch(self, names: Iterable[Hashable]) -> None:
-        """Marks blocks as recently used, so that they are the last to be forgotten.
-
-        Blocks are forgotten when the tracking table fills up. To save time, this call does nothing
-        until the table is more than half full.
-        """
+        """Marks blocks as recently used, so that they stay tracked for longer."""
+        # To save time, skip the LRU update until the table is more than half full.
         for name in names if 2 * len(self._blocks) > self._blocks_max else ():
             if name in self._blocks:
                 self._blocks[name] = self._blocks.pop(name)
@@ -158,7 +152,7 @@ class HostBlocks:
                     self._forget(block)
 
     def _ask(self) -> None:
-        # After an outage, send an empty query first, because a query for all blocks is costly.
+        # After an outage, check that the node is back before building an expensive query.
         if not self._answers:
             self._note(self._store.watch([]).changed)
         blocks = list(self._unsure)

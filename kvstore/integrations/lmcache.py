@@ -30,7 +30,7 @@ from kvstore.integrations.options import AdapterOptions
 Completion: TypeAlias = tuple[int, bool, str, list[bool]]
 
 _log = logging.getLogger("kvstore.lmcache")
-# Drop a task after 60 s in the queue, because LMCache reuses its buffers after 300 s by default.
+# A queued task must expire before LMCache reuses the task's buffers (after 300 s by default).
 QUEUED_S_MAX: Final = 60.0
 OWN_OPTIONS: Final = ("weights", "require_salt")
 _NOT_IN_KEYS: Final = (
@@ -42,9 +42,9 @@ _SEPARATORS_WITH_SALT: Final = 4  # LMCache formats a salted key as model@rank@g
 
 
 class KvstoreL2Connector:
-    """The L2 adapter that LMCache constructs, with its `adapter_params` as keyword arguments.
+    """Lets LMCache use kvstore as its L2 storage.
 
-    The constructor raises InvalidArgument or NodeRefused.
+    The constructor takes LMCache's `adapter_params`, and raises InvalidArgument or NodeRefused.
     """
 
     def __init__(self, **params: Any) -> None:
@@ -86,7 +86,7 @@ class KvstoreL2Connector:
     def submit_batch_exists(self, keys: Sequence[str]) -> int:
         def look_up(keys: list[str]) -> list[bool]:
             held = self._held(keys)
-            # A batch may mix several prompts, so the hit statistics count each key on its own.
+            # Pass `chain=False`, because the keys may come from different prompts.
             self._store._count_lookup(keys, held, chain=False)
             return held
 
@@ -96,7 +96,7 @@ class KvstoreL2Connector:
         def load(keys: list[str], buffers: list[memoryview]) -> list[bool]:
             result = self._store.get(keys, buffers)
             self._warnings.check("loaded", result)
-            # A chunk that does not fill its buffer has the wrong KV shape, so fail that load.
+            # A chunk must fill its buffer exactly. Any other size indicates a different KV shape.
             sizes = zip(result, result.nbytes.tolist(), buffers, strict=True)
             return [bool(status) and size == buffer.nbytes for status, size, buffer in sizes]
 
@@ -139,9 +139,9 @@ class KvstoreL2Connector:
     ) -> list[bool]:
         """Runs the `call` function on the keys, and returns a success flag for each.
 
-        With the "require_salt" option, keys without a cache salt are skipped and get False. The
-        check is per key because one batch may mix several requests.
+        If "require_salt" is set, keys without a cache salt are skipped and get False.
         """
+        # Check every key, because one batch may mix several requests.
         allowed = [not self._require_salt or k.count("@") >= _SEPARATORS_WITH_SALT for k in keys]
         if all(allowed):
             return call(keys, *buffers)

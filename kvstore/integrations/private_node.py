@@ -125,7 +125,7 @@ class _Run:
     def read_log(self, *, again: bool = False) -> list[str]:
         """Returns the node's log lines since the last call.
 
-        With `again=True`, returns the log from its beginning, without affecting later calls.
+        `again=True` rereads the log from the start, and leaves the read position unchanged.
         """
         text = os.pread(self._log.fileno(), 1 << 20, 0 if again else self._log_read)
         text = text[: text.rfind(b"\n") + 1]
@@ -134,11 +134,9 @@ class _Run:
 
 
 def _has_ended(output: int, timeout_s: float) -> bool:
-    """Waits up to `timeout_s` for the node to exit, and returns whether it did.
-
-    Only the node holds the output pipe open, so a hangup means that it exited. A pidfd would work
-    too, but some sandboxes do not support pidfds.
-    """
+    """Waits up to `timeout_s` for the node to exit, and returns whether it did."""
+    # The node is the only writer of this pipe, so POLLHUP means that the node has exited.
+    # We poll a pipe instead of a pidfd, because some sandboxes do not support pidfds.
     return _poll(output, select.POLLHUP, timeout_s)
 
 

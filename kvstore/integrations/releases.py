@@ -31,17 +31,14 @@ def minor_of(version: str) -> Minor:
 
 @dataclass(frozen=True, slots=True)
 class Releases:
-    """The range of an engine's minor releases that an adapter is tested with.
-
-    kvstore has changed how it computes block keys. Each change applies only to newer engine
-    releases, so that upgrading kvstore does not invalidate an existing cache.
-    """
+    """The range of an engine's minor releases that an adapter is tested with."""
 
     adapter: str
     engine: str
     oldest: Minor
     newest: Minor
-    # Engine releases up to `shared_until` share their blocks with each other, as in kvstore 0.3.0.
+    # Older engine releases keep their old key format, so that caches survive a kvstore upgrade.
+    # Up to release `shared_until`, block keys omit the engine version, as in kvstore 0.3.0.
     shared_until: Minor
     # For engine releases up to `literal_until`, block keys are computed as in kvstore 0.4.0.
     literal_until: Minor
@@ -78,17 +75,13 @@ class Releases:
     def is_literal(self, version: str) -> bool:
         """Returns whether to compute block keys as kvstore 0.4.0 did, to keep old caches valid.
 
-        kvstore 0.4.0 hashed all weight files, even unused ones. It also treated dtype aliases, such
-        as "half" and "float16", as different dtypes.
+        Its keys depend on unused weight files, and on the dtype's spelling ("half" or "float16").
         """
         return minor_of(version) <= self.literal_until
 
     def namespace_facts(self, version: str) -> list[str]:
-        """Returns the engine version strings to hash into the namespace.
-
-        A development build uses its full version string, because it may compute different KV than
-        the release with the same number.
-        """
+        """Returns the engine version strings to hash into the namespace."""
+        # A development build may compute different KV, so it gets a namespace of its own.
         if ".dev" in version:
             return [f"{self.engine} {version}"]
         minor = minor_of(version)
@@ -122,11 +115,7 @@ def unknown_settings(
 
 
 def _text(value: Any) -> str:
-    """Formats a setting's value so that equal values give the same text in every process.
-
-    If a value's `repr` contains a memory address, the text differs between processes. That causes
-    cache misses, but never a wrong hit.
-    """
+    """Formats a setting's value as canonical text for hashing."""
     if isinstance(value, enum.Enum):
         return _text(value.value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
@@ -137,4 +126,5 @@ def _text(value: Any) -> str:
         return f"{{{', '.join(sorted(map(_text, value)))}}}"
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(_text, value))}]"
+    # A `repr` may contain a memory address. That causes cache misses, but never a wrong hit.
     return repr(value)

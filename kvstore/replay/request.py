@@ -12,15 +12,11 @@ BLOCK_TOKENS: Final = 512
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """Describes one request of a trace, with lengths in tokens.
-
-    `hash_ids` has one id per input block, including a partial last block. An id covers its block
-    and everything before it, so equal ids mean equal prefixes. All requests of a trace have the
-    same `block_tokens`.
-    """
+    """Describes one request of a trace, with lengths in tokens."""
 
     timestamp_ms: int
     input_length: int
     output_length: int
+    # `hash_ids` has one id per input block, full or partial. Equal ids mean equal prefixes.
     hash_ids: Sequence[int]
-    block_tokens: int = BLOCK_TOKENS
+    block_tokens: int = BLOCK_TOKENS  # All requests of a trace have the same block size.

@@ -71,15 +71,14 @@ def read_trace(path: str | os.PathLike[str]) -> Iterator[Request]:
 
 
 def write_trace(path: str | os.PathLike[str], requests: Iterable[Request]) -> int:
-    """Writes requests as JSONL, gzipped if the name ends in `.gz`. Returns the number of rows.
+    """Writes requests to a JSONL file atomically, and returns the number of rows.
 
-    The file appears atomically. Equal requests give equal bytes, because the gzip header has no
-    time or name. Raises InvalidArgument if the file cannot be written.
+    A name ending in `.gz` selects gzip. Raises InvalidArgument if the file cannot be written.
     """
     target = Path(path)
     rows = 0
     try:
-        # A temporary file will replace `target`, so refuse a folder, a device or a pipe.
+        # The final rename must not replace a folder, a device or a pipe.
         if not target.name or (target.exists() and not target.is_file()):
             raise InvalidArgument(f"{target}: not a regular file; name a file to write")
         part = target.with_name(target.name + ".part")
@@ -88,6 +87,7 @@ def write_trace(path: str | os.PathLike[str], requests: Iterable[Request]) -> in
     try:
         with open(part, "wb") as raw:
             compressed = target.suffix == ".gz"
+            # Omit the name and time from the gzip header, so that the output is reproducible.
             out: Any = gzip.GzipFile("", "wb", fileobj=raw, mtime=0) if compressed else raw
             with out:
                 for request in requests:
@@ -234,7 +234,7 @@ class _Generator:
         self._name_full_blocks(prompt)
         if prompt.tokens % BLOCK_TOKENS == 0:
             return tuple(prompt.full_ids)
-        # A partial block gets a unique id, because its content will differ in the next chat turn.
+        # A partial block is never shared, so it gets a unique id.
         return (*prompt.full_ids, self._take_id())
 
     def _name_full_blocks(self, prompt: _Prompt) -> None:
@@ -260,9 +260,7 @@ class _Generator:
 def make_trace(seed: int, requests: int, workload: Workload | None = None) -> list[Request]:
     """Generates a trace of chats and tool calls, with Poisson arrivals.
 
-    A chat starts with a shared system prompt, and grows with each turn. A tool call has a long
-    shared prefix and a short output. Equal arguments give equal traces. Raises InvalidArgument for
-    an invalid seed or count.
+    The result is deterministic. Raises InvalidArgument for an invalid seed or request count.
     """
     if not 1 <= requests <= REQUESTS_MAX:
         raise InvalidArgument(f"a trace has 1 to {REQUESTS_MAX:,} requests, not {show(requests)}")

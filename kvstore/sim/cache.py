@@ -54,11 +54,8 @@ def rank_lfu_plain(count: int, request: int, depth: int, _next: int) -> int:
 
 
 def rank_length_aware_plain(count: int, request: int, depth: int, _next: int) -> int:
-    """Evicts the least frequently used block. In a tie, the block with the highest age goes first.
-
-    Age is counted in requests since the last use. To evict the ends of prompts sooner, each block
-    gets an extra age of 100 times its position in the prompt.
-    """
+    """Evicts the least frequently used block. In a tie, the oldest block goes first."""
+    # To evict the ends of prompts sooner, treat a block as 100 requests older per level of depth.
     return (count << 40) + request - 100 * depth
 
 
@@ -152,8 +149,8 @@ def hit_blocks(
 ) -> list[int]:
     """Replays a trace through one cache, and returns the number of blocks that each request hits.
 
-    A capacity of 0 means unlimited. `ssd_share` is the fraction of the cache that is on SSD, which
-    matters only to the adaptive policy. Raises InvalidArgument for invalid arguments.
+    A capacity of 0 means unlimited. `ssd_share` tells the adaptive policy what fraction of the
+    cache is on SSD. Raises InvalidArgument.
     """
     if capacity_blocks < 0 or not trace:
         raise InvalidArgument("a simulation needs requests, and capacities of 0 blocks or more")

@@ -111,7 +111,7 @@ def serve(
     decisions: dict[int, Decision] = {}
     run = Run(list(requests))
     # An event is (time, sequence number, request, decode engine).
-    # An event either hands a prefilled request to a decode engine, or just wakes that engine.
+    # If an event's request is None, the event just wakes the engine.
     events: list[tuple[float, int, Served | None, int]] = []
     arrivals = iter(requests)
     arrival = next(arrivals, None)

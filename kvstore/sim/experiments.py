@@ -38,7 +38,7 @@ class Check:
 
     what: str
     figure: str
-    # To check a ratio of two metrics, `figure` names the numerator and `over` the denominator.
+    # If `over` is set, the checked value is the ratio of two metrics: `figure` / `over`.
     over: str = ""
     paper: float
     low: float = -math.inf
@@ -63,7 +63,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plot:
-    """Defines a chart, which has bars if the `x` values are strings and lines if numbers."""
+    """Defines a chart. Strings in `x` give a bar chart, and numbers give a line chart."""
 
     title: str
     x: Sequence[str | float]
@@ -104,12 +104,9 @@ class Outcome:
 
     @property
     def reproduced(self) -> bool:
-        """Returns whether the simulation reproduces the paper's value.
-
-        The result must be in the accepted range, and within 25% of the paper's value. An open-ended
-        range such as "at least 2" confirms only a trend, so it always gives False.
-        """
+        """Returns whether the result passes the check and is within 25% of the paper's value."""
         check = self.check
+        # An open-ended range such as "at least 2" is too weak to count as reproducing a value.
         two_sided = math.isfinite(check.low) and check.low != 0 and math.isfinite(check.high)
         return self.holds and two_sided and abs(self.ours - check.paper) <= NEAR * abs(check.paper)
 

@@ -30,9 +30,9 @@ from kvstore.sim.engine import Served
 from kvstore.sim.live_engine import BLOCK_BYTES
 
 ROUTERS: Final = ("random", "load_balancing", "kvcache_centric")
-# A measurement is invalid if a slow benchmark machine inflates the mean TTFT by more than 10%.
+# A slow benchmark machine adds delay. In a valid run, it adds at most 10% to the mean TTFT.
 LATE_MAX: Final = 0.1
-# The number of concurrent chats is kept low, so that even a short trace has follow-up turns.
+# With too many concurrent chats, a short trace would contain only first turns.
 OPEN_CHATS: Final = 20
 
 
@@ -98,7 +98,7 @@ def compare(options: LiveOptions, progress: Callable[[], None] = lambda: None) -
                     seed=seed,
                 )
                 live = serve_live(requests_of(trace), settings, nodes, options.speed)
-                # The real nodes have room for every block, so the simulated caches need that too.
+                # Like the real nodes, the simulated caches are large enough for every block.
                 room = summarize(trace).distinct_blocks
                 simulated = serve(requests_of(trace), settings, room)
                 found.append(

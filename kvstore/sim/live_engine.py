@@ -49,14 +49,13 @@ class LiveEngine:
     ) -> None:
         self._stores, self._own = stores, stores[number]
         self._cost, self._speed = cost, speed
-        # `meant_s` is the total time that this engine should have taken on an ideal machine.
+        # `meant_s` is how long this engine's work would have taken without emulation overhead.
         self.meant_s = 0.0
 
     def prefill(self, tokens: int, hash_ids: Sequence[int], source: int | None, want: int) -> Any:
         """Emulates a prefill, yields its cache hit counts, and then stores the new blocks.
 
-        The router may have found a longer cached prefix on another node. In that case, `source` is
-        that node, and `want` is the prefix length in blocks. The engine fetches this prefix first.
+        If `source` is set, the engine first fetches a prefix of `want` blocks from that node.
         """
         ids = np.array(hash_ids, dtype=np.uint64)
         held = self._own.match_prefix(keys_from_ids(self._own.spec, ids)).blocks

@@ -69,7 +69,7 @@ class ModelBytes:
 
 class _Config(dict[str, Any]):
     def number(self, *names: str, default: int = 0) -> int:
-        """Returns the value of the first of `names` that is set, which must be a positive int."""
+        """Tries `names` in order, and returns the first value found. It must be a positive int."""
         name = next((name for name in names if self.get(name) is not None), None)
         if name is None and default:
             return default
@@ -169,7 +169,7 @@ def _count(config: _Config, dtype: str, warnings: list[str]) -> ModelBytes:
                 )
     if not attention:
         raise ValueError("it has no attention layer")
-    # For hybrid models, vLLM enlarges the blocks until one is big enough to hold a Mamba state.
+    # For hybrid models, vLLM raises the block size so that a Mamba state fits in one block.
     aligned = -(-max(states, default=0) // (max(attention) * BLOCK_ALIGN_TOKENS))
     said = tuple(dict.fromkeys(warnings))
     return ModelBytes(sum(attention), sum(states), aligned * BLOCK_ALIGN_TOKENS, said)

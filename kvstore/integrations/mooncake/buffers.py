@@ -33,13 +33,11 @@ class _OnGpu:
 
 
 class Buffers:
-    """The buffers that a client has registered.
-
-    The lists are copy-on-write, so readers need no lock.
-    """
+    """The buffers that a client has registered."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
+        # The two lists below are copy-on-write, so readers need no lock.
         self._all: list[range] = []
         self._on_gpu: list[range] = []
 

@@ -15,7 +15,7 @@ from kvstore.arguments import resolve_keys, sources
 if TYPE_CHECKING:
     import kvstore
 
-# We remember only briefly that a node has no SSD, because the node could restart with one.
+# A node may restart with a new SSD, so we check for one again after USAGE_S seconds.
 USAGE_S: Final = 0.25
 
 
@@ -31,14 +31,14 @@ class Nodes:
         return resolve_keys(self._spec, names)[0]
 
     def look(self, keys: Any) -> tuple[tuple[bool, bool, bool, bool], int]:
-        """Finds out whether old values of the keys may exist, before an upsert overwrites them.
+        """Checks whether the keys may already exist.
 
-        Returns a pair. The first item holds the four flags of `UpsertView` (cpp/client/upsert.h).
-        The second is a fingerprint of the cluster's node list.
+        Returns (flags, node list fingerprint). `UpsertView` in cpp/client/upsert.h defines the
+        flags.
         """
         if (found := self._native.look_at_nodes(keys)) is not None:
             return found
-        # With a standalone node, skip the lookup, because the put will report any existing key.
+        # The store is a single node. No lookup is needed, because a put detects existing keys.
         if (now := time.monotonic()) >= self._without_ssd_until:
             usage = self._native.usage()
             if usage.get("ssd_capacity_bytes") or usage.get("ssd_disks"):
@@ -47,9 +47,9 @@ class Nodes:
         return (False, True, False, False), 0
 
     def check(self, blocks: list[Any]) -> None:
-        """Checks that an upsert can go ahead, before it removes the old values.
+        """Raises if the new values would be refused, or if a node is unreachable.
 
-        Raises if the new values would be refused, or if a node is unreachable.
+        Call this before removing the old values.
         """
         self._native.check_lengths(sources(self._spec, blocks, len(blocks), 0))
         self._native.check_nodes()
@@ -63,9 +63,9 @@ class Nodes:
         return self._native.remove_with_pins(keys)
 
     def raise_counter(self, listed: int) -> bool:
-        """Increments a counter on all online nodes before objects are overwritten.
+        """Increments the upsert counter on all online nodes. Call this before overwriting objects.
 
-        An offline node keeps the old count, so it can tell later that its values may be stale.
+        When an offline node returns, its lower counter shows that it missed an upsert.
         Returns False if the node list has changed since `look()`.
         """
         return self._native.raise_upsert_counter(listed)
@@ -73,7 +73,6 @@ class Nodes:
     def disputed(self, keys: Any, reached: int | None) -> list[bool]:
         """Returns, for each key, whether concurrent upserts may have left conflicting values.
 
-        The check must cover the same nodes that removed the old values. `reached` identifies those
-        nodes, and comes from `remove()`. Pass None if `remove()` was not called.
+        `reached` must be the fingerprint that `remove()` returned, or None if there was no removal.
         """
         return self._native.disputed(keys, reached)

@@ -42,10 +42,9 @@ NAME_BYTES_MAX: Final = 512  # The store accepts block names up to this length.
 _END_BYTES: Final = 223
 _DIGEST: Final = re.compile("\0[0-9a-f]{64}\0")
 BATCH_MAX: Final = 65536  # One call to the store takes at most this many blocks.
-# To avoid asking for an object's size, a get first tries a buffer of guessed size, up to 1 MiB.
-# For an object above 1 MiB, asking for its size costs little compared with the transfer.
+# Guessing an object's size saves round trips on a read. Above 1 MiB, the saving is negligible.
 GUESS_BYTES_MAX: Final = 1 << 20
-# After removing objects, the client waits at most this long for the master's index to drop them.
+# A removal waits up to REPORT_S for the master to update its index.
 # The master's index lags because nodes report their changes only every 10 ms.
 REPORT_S: Final = 1.0
 SOFT_PIN_S: Final = 1800.0  # Soft pins last 30 minutes by default, as in Mooncake.
@@ -119,7 +118,7 @@ class Objects:
         self._pending_removals: set[Key] = set()
         # `_missed` holds the keys already counted as misses, so that none is counted twice.
         self._missed: set[Key] = set()
-        # `_pending_pins` holds the keys that still need a pin. Putting a key again retries its pin.
+        # `_pending_pins` holds the keys that have been put but still need a pin.
         self._pending_pins: set[Key] = set()
 
     def close(self) -> None:
@@ -128,10 +127,9 @@ class Objects:
                 store.close()
 
     def batched(self, call: Callable[[slice], list[int]], first: int, end: int) -> list[int]:
-        """Runs `call` on the objects [first, end) of a batch, and returns a status code for each.
+        """Runs `call` on the objects [first, end), and returns a status code for each.
 
-        One invalid object makes kvstore reject the whole batch, but Mooncake rejects only that
-        object. To match Mooncake, we split a rejected batch in half and retry each half.
+        As in Mooncake, an invalid object does not make the other objects fail.
         """
         if first == end:
             return []
@@ -143,6 +141,7 @@ class Objects:
                 return [codes.INVALID]
         except KvstoreError as error:
             return [self._code_of(error)] * (end - first)
+        # kvstore rejected the whole batch. Retry each half to find the invalid objects.
         middle = (first + end) // 2
         return self.batched(call, first, middle) + self.batched(call, middle, end)
 
@@ -182,16 +181,15 @@ class Objects:
         return self._nodes.get(writer) or self._nodes.setdefault(writer, Nodes(writer))
 
     def note_upserted(self, names: list[Key], nodes: Nodes) -> None:
-        """Refreshes the main connection's lookup cache after an upsert over another connection.
+        """Tells the main connection about keys that another connection has upserted.
 
-        The cache may still say that the keys do not exist. The next put would trust the cache, and
-        store a second value for the same key.
+        Without this call, a later put could treat these keys as new and store duplicates.
         """
         if nodes is not self._nodes[self.store]:
-            self.store.exists(names)
+            self.store.exists(names)  # This call refreshes the connection's lookup cache.
 
     def insert(self, names: list[Key], blocks: list[Any], config: ReplicateConfig) -> list[int]:
-        """Puts the objects, but returns EXISTS for keys that another writer has stored first.
+        """Puts the objects, and returns a status code for each. An existing key gets EXISTS.
 
         Raises KvstoreError.
         """
@@ -228,7 +226,7 @@ class Objects:
     def _to_pin(self, names: list[Key], result: Statuses) -> list[int]:
         """Returns the indices of the objects to pin against eviction after a put.
 
-        These are the newly stored objects, and any that an earlier put stored but failed to pin.
+        If an earlier put failed to pin an object, this put tries again.
         """
         with self._lock:
             for name, status in zip(names, result, strict=True):
@@ -244,23 +242,21 @@ class Objects:
         if not config.with_hard_pin:
             self._pin_softly(names, config.soft_pin_ttl_ms)
         elif self.store.pin(names, keep=True) < len(names):
-            # If another client removed an object meanwhile, return EXISTS to make our upsert retry.
+            # If another client removed an object, the upsert must retry. EXISTS triggers the retry.
             if exclusive:
                 lost = {name for name in names if not self.store.pin([name], keep=True)}
                 if not any(map(self._pin_is_refused, lost)):
                     return [codes.EXISTS if name in lost else codes.OK for name in names]
-            # Fail the put, so that the caller does not assume that the objects are pinned.
+            # The caller asked for pinned objects, so a failed pin must fail the whole put.
             self.warnings.say("pin", "a hard pin was refused, so its batch was not stored")
             self.store.remove(names)
             return [codes.NO_SPACE] * len(names)
         return [codes.OK] * len(names)
 
     def _pin_is_refused(self, name: Key) -> bool:
-        """Returns whether the object exists but cannot be pinned.
-
-        A pin also fails while another client is replacing the object, so try up to four times.
-        """
+        """Returns whether the object exists but cannot be pinned."""
         store = self.store
+        # Try four times, because a concurrent upsert can make a pin fail temporarily.
         return all(not store.pin([name], keep=True) and store.touch([name]) for _ in range(4))
 
     def _pin_softly(self, names: list[Key], ttl_ms: int | None) -> None:
@@ -284,25 +280,21 @@ class Objects:
         with self._lock:
             ended = self._soft_pins.take_ended(time.monotonic(), bytes_max)
         for first in range(0, len(ended), BATCH_MAX):
-            # `Store.unpin` could also release a persistent pin, so release only this client's pins.
+            # Unlike `Store.unpin`, `unpin_own` leaves persistent pins in place.
             keys, _, _ = self.store._resolve(ended[first : first + BATCH_MAX])
             self.store._native.unpin_own(keys)
 
     # ---- get
 
     def exists(self, keys: Sequence[Key]) -> list[int]:
-        """Returns 1 for each key that exists, and 0 for the others.
-
-        If the store is unreachable, every key gets 0. Callers would mistake a negative error code
-        for "exists".
-        """
+        """Returns 1 for each key that exists, and 0 for a missing key or an error."""
+        # Hide negative error codes, because callers treat any nonzero result as "exists".
         return [max(code, 0) for code in self._held(names_of(keys))]
 
     def look_up(self, keys: Sequence[Key]) -> list[int]:
         """Works like `exists`, and also records misses in the hit statistics.
 
-        The statistics normally come from gets. But a caller skips the get for a missing key, so
-        that miss would go uncounted. Repeated checks of a missing key count as one miss.
+        Misses must be counted here, because a caller will not go on to read a missing key.
         """
         names = names_of(keys)
         held = self._held(names)
@@ -338,11 +330,9 @@ class Objects:
         return result
 
     def _lease(self, names: list[Key]) -> kvstore.Hit:
-        """Leases the objects up to the first missing one. Callers read the sizes from the result.
-
-        `match_prefix` would work too, but it would count as a lookup in the hit statistics.
-        """
+        """Leases the objects in order, and stops at the first missing one."""
         store = self.store
+        # Unlike `match_prefix`, this call does not affect the hit statistics.
         leases = store._native.lookup(store._resolve(names)[0], 0, True)
         return kvstore.Hit(store.spec, leases, store._timeout_ns(None))
 
@@ -370,7 +360,7 @@ class Objects:
             return [code or size for code, size in zip(_codes(result), sizes, strict=True)]
 
         found = self.batched(get_part, 0, len(names))
-        # If the buffer is invalid and the object is also missing, report NOT_FOUND, not INVALID.
+        # NOT_FOUND takes precedence over INVALID.
         if codes.INVALID in found:
             refused = [i for i, code in enumerate(found) if code == codes.INVALID]
             for i, held in zip(refused, self._held([names[i] for i in refused]), strict=True):
@@ -399,10 +389,9 @@ class Objects:
         return found
 
     def _get_guessing(self, names: list[Key]) -> BufferHandle | int | None:
-        """Tries to read one object without first asking for its size, which saves two round trips.
+        """Reads one object by guessing its size, which saves two round trips.
 
-        The buffer size is a guess, based on earlier objects. Returns None if the buffer is too
-        small.
+        Returns None if the guess was too small.
         """
         value = BufferHandle(self._guess_bytes)
         try:
@@ -420,7 +409,7 @@ class Objects:
             values = [BufferHandle(length) for length in hit.lengths]
             result = hit.read(values)
         for value, size in zip(values, result.nbytes.tolist(), strict=True):
-            # If a node failed, the read used another replica, whose value may be shorter.
+            # Trim the buffer, in case the read failed over to a replica with a shorter value.
             del value[size:]
         if values and len(values[-1]) <= GUESS_BYTES_MAX:
             self._guess_bytes = max(self._guess_bytes, len(values[-1]))
@@ -471,7 +460,7 @@ class Objects:
             if left and self.store.touch(list(left)) < len(left):
                 left = {name for name in left if self.store.touch([name])}
             self._remove(names[part])
-            # Even a key that no node held may still be in the master's index, so wait for all keys.
+            # The master's index may be stale, so wait even for keys that were already gone.
             self._until_gone(names[part])
             found = []
             # If a key is listed twice, only its first occurrence returns OK.
@@ -507,11 +496,11 @@ class Objects:
     def _until_gone(self, names: list[Key]) -> None:
         """Waits until the master's index no longer lists the removed objects.
 
-        Mooncake's callers expect a removal to be visible immediately, but the index is updated
-        asynchronously. The wait ends early if one of the keys is stored again.
+        Mooncake's callers expect a removal to be visible as soon as the call returns.
         """
         deadline = time.monotonic() + REPORT_S
         while names and self.store.exists(names).any() and time.monotonic() < deadline:
+            # Stop waiting if someone has stored one of the keys again.
             if self.store.touch(names):
                 return
             time.sleep(0.002)

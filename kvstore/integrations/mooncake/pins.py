@@ -39,7 +39,7 @@ class SoftPins:
     def take_ended(self, now: float, bytes_max: float) -> list[str | bytes]:
         """Forgets the expired pins, and returns the names of the objects to unpin.
 
-        If more than `bytes_max` bytes are still pinned, the pins closest to expiry end too.
+        If necessary, pins expire early to keep the pinned bytes within `bytes_max`.
         """
         ended = []
         while self._by_deadline and (self._by_deadline[0][0] <= now or self._bytes > bytes_max):

@@ -58,7 +58,7 @@ class Ranges:
         if len(keys) != len(sizes) or config.fault(len(keys)):
             return [codes.INVALID] * len(keys)
         config = copy.copy(config)
-        # The keys may be stored in smaller batches, where `group_ids` would have the wrong length.
+        # `group_ids` has one entry per key, so it would become invalid if the batch were split.
         config.group_ids = None
         found = []
         for key, size, held in zip(keys, sizes, self._objects.exists(keys), strict=True):

@@ -33,7 +33,7 @@ from kvstore.integrations.options import AdapterOptions
 _DEFAULT: Final = ReplicateConfig()
 _HEALTHY, _NOT_SET_UP, _UNREACHABLE = 0, 1, 2
 # A `_Write` is a put or upsert function that takes (keys, values, config).
-# A `_Write` function gets None instead of the values if the user's arguments were invalid.
+# If the user's arguments are invalid, a `_Write` gets `values=None`.
 _Write = Callable[[Sequence[Key], list[Any] | None, ReplicateConfig | None], list[int]]
 
 
@@ -117,10 +117,9 @@ class MooncakeDistributedStore:
         return OK
 
     def setup_dummy(self, mem_pool_size: int, local_buffer_size: int, server_address: str) -> int:
-        """Connects to the kvstore master or node at `server_address`, just as `setup` does.
+        """Calls `setup` to connect to `server_address`.
 
-        In Mooncake, a dummy client is one that has no storage of its own. kvstore's clients never
-        have storage, so they need no special mode.
+        Mooncake uses this method for clients without storage. All kvstore clients are of that kind.
         """
         return self.setup("localhost", master_server_addr=server_address)
 
@@ -148,8 +147,7 @@ class MooncakeDistributedStore:
     def _lists(self, count: int, addresses: Rows, sizes: Rows) -> list[Any] | None:
         """Builds a list of buffers for each object from its addresses and sizes.
 
-        Returns None if the number of objects differs from `count`. An object gets an empty list if
-        it lacks a size or an address for one of its buffers.
+        Returns None unless `addresses` and `sizes` both have `count` rows.
         """
         if not count == len(addresses) == len(sizes):
             return None
@@ -290,8 +288,7 @@ class MooncakeDistributedStore:
     ) -> list[int]:
         """Checks which keys exist.
 
-        Mooncake also leases some of the objects, which `policy` selects. kvstore takes no leases
-        here, so it only validates `policy`.
+        Unlike Mooncake, kvstore takes no leases here. `policy` is validated but has no effect.
         """
         if policy not in ("none", "LastHitOnly"):
             raise ValueError(f'the policy is {policy!r}; give "none" or "LastHitOnly"')
@@ -337,7 +334,7 @@ class MooncakeDistributedStore:
         prefer_alloc_in_same_node: bool = False,
     ) -> list[int]:
         found = self._get_into(keys, self._lists(len(keys), all_buffer_ptrs, all_sizes))
-        # An object that does not fill its buffers has the wrong KV shape, so fail that read.
+        # An object must fill its buffers exactly. A smaller size indicates a different KV shape.
         for i, (count, sizes) in enumerate(zip(found, all_sizes, strict=False)):
             if self._objects and 0 <= count < sum(sizes):
                 self._objects.warnings.say("short", f"{keys[i]!r} does not fill its buffers")
@@ -404,7 +401,7 @@ class MooncakeDistributedStore:
     ) -> list[int]:
         if len(keys) != len(values):
             return [INVALID] * len(keys)
-        # Replace an invalid tensor with an empty list, so that the rest of the batch succeeds.
+        # An invalid tensor must not fail the whole batch, so pass an empty value in its place.
         return write(
             keys, [self._or_none(tensors.pieces_of, each) or [] for each in values], config
         )

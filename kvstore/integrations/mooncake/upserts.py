@@ -60,7 +60,7 @@ class _UpsertIo:
         self.nodes = objects.nodes(config)
         self.names = self._left = list(blocks)
         self.results: dict[Key, int] = {}
-        # `reached` is a fingerprint of which nodes have removed the old values.
+        # `reached` identifies the set of nodes that have removed the old values.
         self.reached: int | None = None
         self._keys, self._listed = self.nodes.keys(self.names), 0
 

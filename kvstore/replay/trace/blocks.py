@@ -15,11 +15,10 @@ BLOCK_TOKENS_MAX: Final = 1 << 16
 def block_tokens_of(name: str, turns: Sequence[Turn], given: int | None) -> int:
     """Infers a trace's block size from each row's token count and number of block ids.
 
-    Trace formats differ in whether a partial last block has an id, so both conventions are tried.
-    If several sizes fit, 512 is preferred, and then a power of two. Raises InvalidArgument if no
-    single size can be chosen.
+    Raises InvalidArgument if the size cannot be determined.
     """
     sizes = range(given, given + 1) if given else range(1, BLOCK_TOKENS_MAX + 1)
+    # Only some formats have an id for a partial last block, so try both conventions.
     with_partial = without = sizes
     for turn in turns:
         if turn.ids is None:
@@ -36,6 +35,7 @@ def block_tokens_of(name: str, turns: Sequence[Turn], given: int | None) -> int:
             without = _within(without, declared, declared)
         if not with_partial and not without:
             raise InvalidArgument(f"{name}:{turn.line}: {_misfit(turn, *before)}")
+    # If several block sizes fit, prefer 512, and then a power of two.
     if size := _choose(with_partial, without):
         return size
     fitting = [*with_partial, *without]

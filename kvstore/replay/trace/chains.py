@@ -93,7 +93,7 @@ def count_distinct(chains: Sequence[Iterable[int]]) -> int:
         for run, count in chain.runs():
             before = used.get(run, 0)
             used[run] = max(before, count)
-            # An earlier prompt shares this prefix, so the preceding blocks are already counted.
+            # The rest of this prefix was already counted for an earlier prompt.
             if before:
                 break
     return sum(used.values())
@@ -108,7 +108,7 @@ class Chains:
     def __init__(self, name: str, block_tokens: int) -> None:
         self._name, self._block_tokens = name, block_tokens
         self._num_blocks = 0
-        # `_forks` is the radix tree of prompts. A key is (parent block, child's id in the file).
+        # `_forks` is a radix tree of prompts, keyed by (parent's new id, child's original id).
         self._forks: dict[tuple[int, int], tuple[_Run, bytes]] = {}
         # `_sessions` holds each chat's history: (first block id, full blocks, token count).
         self._sessions: dict[str | None, tuple[Sequence[int], Chain, int]] = {}
@@ -120,7 +120,7 @@ class Chains:
         """
         first_id, chain, tokens = self._sessions.get(turn.session, ((), Chain(None, 0), 0))
         ids = turn.ids or ()
-        # If a row starts with the chat's first block, it already includes the chat history.
+        # Prepend the chat history, unless the row already starts with it.
         if turn.adds and tokens and not (ids and ids[:1] == first_id):
             tokens += turn.input_length
         else:
@@ -139,10 +139,10 @@ class Chains:
         return tokens, chain
 
     def _follow(self, parent: int, ids: npt.NDArray[np.int64]) -> Chain:
-        """Inserts a prompt into the radix tree. Takes the file's block ids, and returns new ids.
+        """Inserts a prompt into the radix tree, and returns its renumbered block ids.
 
-        Prompts that must not share blocks, for example with different cache salts, use separate
-        trees. `parent` is the id of the tree's root, which is negative.
+        `parent` is a negative id that selects a root. Prompts under different roots share no
+        blocks.
         """
         run, depth, packed, width = None, 0, ids.tobytes(), ids.itemsize
         while depth < len(ids):

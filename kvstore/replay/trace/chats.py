@@ -17,7 +17,7 @@ _ROLES: Final = {
     "human": "user",
     "developer": "system",
 }
-# vLLM drops system text that starts with this marker, because it differs in every request.
+# This billing header changes with every request, so vLLM strips it from the system prompt.
 _DROPPED_HEADER: Final = "x-anthropic-billing-header"
 
 
@@ -70,11 +70,11 @@ def _parts(content: Any, role: str) -> list[Any]:
 def _rendered(part: Any) -> Any:
     """Reduces one item of a chat message's content to what the model would see.
 
-    For example, {"type": "text", "text": "Hi"} becomes "Hi". The `cache_control` field is dropped,
-    because it is not part of the prompt and changes on every chat turn.
+    For example, {"type": "text", "text": "Hi"} becomes "Hi".
     """
     if not isinstance(part, dict):
         return part
     if isinstance(part.get("text"), str):
         return part["text"]
+    # Drop `cache_control`, which changes on every turn and is not part of the prompt.
     return {name: value for name, value in part.items() if name != "cache_control"}

@@ -68,7 +68,7 @@ def ids(row: Row, name: str) -> list[int]:
 
 
 def block_ids(row: Row, name: str) -> array[int]:
-    """Returns a field as an array of 64-bit ids. An id that does not fit is replaced by a hash."""
+    """Returns a field as an array of 64-bit ids. Larger ids are hashed down to 64 bits."""
     values = ids(row, name)
     try:
         return array("q", values)

@@ -49,7 +49,7 @@ _REQUEST_FIELDS: Final = (
 _ALWAYS_READ: Final = frozenset(
     (*_TIME_FIELDS, "session_id", "delay", "cache_salt", "model", "message_mode", "block_size")
 )
-# If a row gives block ids or token ids, the reader accepts these fields without a warning.
+# These fields are expected in a row with block ids or token ids, so they cause no warning.
 _READ_WITH_IDS: Final = _ALWAYS_READ | {*PROMPT_FIELDS, *PREAMBLE, "tokens", "hash_id_scope"}
 _READ_WITH_TEXT: Final = _ALWAYS_READ | {*PREAMBLE, *_REQUEST_FIELDS}
 _READ_OF_AGENTS: Final = ("t", "in", "out", "hash_ids", "requests", "model")
@@ -75,7 +75,7 @@ class Turn:
     usual_unit: str = ""
     session: str | None = None
     delay: float | None = None  # `delay` is the time since the previous request of the same chat.
-    # `adds` is True if the row has only a chat turn's new tokens. None means unknown.
+    # `adds` is True if the row omits the chat history. None means unknown.
     adds: bool | None = False
 
 
@@ -137,14 +137,11 @@ class Forms:
             self._warn("the rows name several models, but are taken to go to one")
 
     def _agent(self, whole: Row, agent: Row, start_s: float) -> Iterator[Turn]:
-        """Yields the requests of one agent and its subagents from a kv-cache-tester trace.
-
-        A subagent's clock may start at its own launch, or at the start of the conversation. The
-        file does not say which. This method picks whichever puts the subagent's first request
-        closer to its launch.
-        """
+        """Yields the requests of one agent and its subagents from a kv-cache-tester trace."""
         rows = fields.objects(agent, "requests")
         times_s = [fields.duration(row, "t") for row in rows]
+        # A subagent's times may be relative to its launch, or to the start of the conversation.
+        # Pick the time origin that puts the subagent's first request closer to its launch.
         origin_s = 0.0 if min(times_s, default=0) > start_s / 2 else start_s
         for row, time_s in zip(rows, times_s, strict=True):
             self.unread.note(row, _READ_OF_AGENTS)
@@ -235,8 +232,7 @@ class Forms:
     def _whole_chat(self, row: Row, field: str, messages: list[Message]) -> list[Turn]:
         """Rebuilds the requests that produced a chat transcript.
 
-        Each answer stands for one request, and so does an unanswered last question. Some logs
-        repeat the whole chat after every answer, so requests from earlier rows are skipped.
+        There is one request per answer, plus one if the chat ends with a question.
         """
         form = "ShareGPT's form" if field == "conversations" else "whole chats"
         size, opening = self._block_tokens, self._tokens.opening("assistant")
@@ -246,6 +242,7 @@ class Forms:
         for message in [*messages, None]:
             tokens = []
             if message is not None:
+                # Some logs repeat the whole chat in every row. Skip the turns that we have seen.
                 if so_far in self._logged_chats:
                     turns.clear()
                 tokens = self._tokens.of_message(*message)

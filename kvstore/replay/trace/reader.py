@@ -112,10 +112,9 @@ def _turns(
 
 
 def _settle_additions(turns: list[Turn], warn: Callable[[str], None]) -> None:
-    """Guesses whether the trace's rows contain whole prompts, or only each chat turn's new tokens.
+    """Guesses whether the trace's rows include the chat history.
 
-    Whole prompts from one chat all start with the same block. If most follow-up turns in the trace
-    start with a new block, the rows are assumed to contain only new tokens.
+    If they do, the rows of one chat should start with the same block.
     """
     undecided = [turn for turn in turns if turn.adds is None and turn.session is not None]
     first_ids = [(turn.session, turn.ids[0]) for turn in undecided if turn.ids]

@@ -25,7 +25,7 @@ CHUNK_CHARS: Final = 1 << 16
 ROW_CHARS_MAX: Final = 128 << 20
 TITLE_LINES_MAX: Final = 20
 NO_PREFIXES: Final = "none of its fields is known to tell which requests share a prefix"
-# Byte order marks are skipped like whitespace, because concatenated files have them in the middle.
+# Treat a byte order mark as whitespace, because joining files can leave one between two rows.
 _VISIBLE: Final = re.compile(r"[^\s\ufeff]")
 _DECIMAL_COMMA: Final = re.compile(r"\d+,\d+")
 _EITHER_WAY: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")
@@ -44,8 +44,8 @@ def read_rows(
 ) -> Iterator[tuple[int, Row]]:
     """Yields (line number, row) for each row of a JSON or CSV file.
 
-    A CSV file must have at least one of `columns`. The progress callback `advance` is called once
-    for each percent of the file. Raises InvalidArgument for an unreadable file.
+    Calls `advance` after each 1% of the file. Raises InvalidArgument if the file is unreadable, or
+    if a CSV file has none of `columns`.
     """
     line = steps = 0
     try:

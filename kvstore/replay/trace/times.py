@@ -152,7 +152,7 @@ def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
         fits = [_UNIX_MS[0] <= number * scale_ms < _UNIX_MS[1] for number in numbers]
         if 2 * sum(fits) < len(fits):
             continue
-        # Real traces last under a year, so timestamps with a wider spread are not Unix times.
+        # Numbers can resemble Unix times by chance. Trust them only if they span less than a year.
         usual = list(compress(numbers, fits))
         if (max(usual) - min(usual)) * scale_ms < _YEAR_MS:
             line = timed[fits.index(False)].line

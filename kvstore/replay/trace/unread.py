@@ -25,7 +25,7 @@ _NEUTRAL: Final = re.compile(
     r"(input|prompt|completion|total|cached|tool|system)_(tokens|toks|length|len|types)|totals|"
     r"ttft|tpot|(latency|duration|api_time|think_time)(_m?s)?|tool_use_count"
 )
-# These metadata fields are normally safe to ignore, but a long value might be part of the prompt.
+# Short values in these fields are just metadata. Long values may be prompt text, and get a warning.
 _LABELS: Final = re.compile(
     r"((request|custom|trace|span|user|chat|parent_chat|conversation|agent|tool_call)_)?id|"
     r"user|metadata|method|url|path|endpoint|level|object|(subagent_)?type|turn|source|models"
