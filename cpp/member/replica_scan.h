@@ -19,8 +19,7 @@ class ReplicaScan {
 
   uint64_t number() const { return number_; }
 
-  // The master checks this node's blocks for missing replicas, one batch at a time. If the master
-  // has asked for the next batch, this function adds that batch to the node's report.
+  // Adds the next batch of the node's block list to `delta`, if the master has asked for it.
   void add_next_batch(const wire::CopyInstructions& instructions, Nanos now,
                       wire::CopyDelta* delta) {
     if (number_ == 0 || instructions.scan != number_ || !instructions.wants_candidates) return;
@@ -30,15 +29,15 @@ class ReplicaScan {
                              delta->candidates.size() < wire::kCandidatesMax &&
                              (instructions.counts || bytes < kBatchBytes);) {
       wire::ReplicaCandidate& next = delta->candidates.emplace_back(candidates_[next_++]);
-      // Add the time that has passed since the blocks were listed. A pinned block always counts as
-      // just used, so its age stays zero.
+      // The block's age was measured when the scan began, so bring it up to date. Pinned blocks
+      // keep an age of zero.
       if (next.age > 0) next.age += now - began_;
       bytes += next.bytes;
     }
     delta->scan_ends = next_ == candidates_.size();
   }
-  // A draining node lists its blocks to the master in batches. The master answers with one flag per
-  // block, which is set if other nodes hold that block. Returns the keys of the flagged blocks.
+  // `flags` has one entry for each block in the last batch sent to the master. Returns the keys of
+  // the flagged blocks.
   std::vector<BlockKey> pick_from_last_batch(std::span<const uint8_t> flags) const {
     std::vector<BlockKey> keys;
     for (size_t i = 0; flags.size() == next_ - last_ && i < flags.size(); ++i) {

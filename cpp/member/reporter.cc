@@ -175,8 +175,8 @@ void Reporter::begin_round(Nanos now) {
   if (!sent.resyncs) sent.delta = agent_.orders.delta(index_, now);
   const wire::CopyDelta& delta = sent.delta;
   std::vector<uint64_t> applied = take_durable_removals();
-  // After a restart, the node tells the master that it is `restoring` its old blocks. Keep that
-  // flag set until all of those blocks have been reported, even if the restore itself has ended.
+  // A restarted node first restores its old blocks, and then reports them to the master. Its
+  // reports must say `restoring` until both steps are done.
   const bool restoring = node_.is_restoring(),
              was_restoring = std::exchange(was_restoring_, restoring);
   const wire::Restart restart{0, was_restoring || restoring,
@@ -208,8 +208,8 @@ void Reporter::begin_round(Nanos now) {
   sent.unsent.back().applied = std::move(applied);
 }
 
-// The master resends the remove requests that this node missed while offline. Returns the ids of
-// the requests that the node can now acknowledge, because a crash can no longer undo them.
+// Returns the ids of the remove requests that have become durable, so that the node can acknowledge
+// them to the master.
 std::vector<uint64_t> Reporter::take_durable_removals() {
   auto& waiting = connection_.unacknowledged;
   const auto durable = std::ranges::partition(
@@ -231,9 +231,8 @@ bool Reporter::is_report_due(Nanos now) const {
          has_uses || node_.stale_mark().is_pending();
 }
 
-// The leading master plans evictions from the prompts that clients look up. Standby masters forward
-// their prompts to the leader through the nodes. Returns those prompts if this master is the
-// leader.
+// Nodes relay prompts from the standby masters to the leader, which uses them to plan evictions.
+// Returns the prompts to relay, or nothing if this master is a standby.
 std::vector<wire::Prompt> Reporter::take_prompts() {
   std::vector<wire::Prompt> prompts;
   if (agent_.orders.follows(index_)) prompts = agent_.matches.take_prompts();
@@ -288,16 +287,16 @@ void Reporter::count(Nanos now) {
     counts_.disk_id = tier->ids().front();
     counts_.disk_on = tier->status().online;
   } else if (node_.keeps_pool()) {
-    // This node has no SSD, but its DRAM pool survives a restart. Old clients assume that only
-    // disks survive restarts, so report the pool as an empty disk.
+    // Old clients assume that only disks survive a restart. This node's DRAM pool survives too, so
+    // report it as an empty disk.
     counts_.disk_id = node_.pool_id();
     counts_.disk_on = true;
   }
   counted_at_ = now;
 }
 
-// Returns true if the master needs this node's memory usage right now, to enforce tenant quotas.
-// That happens when a client pins blocks under a quota, and after a burst of puts.
+// Returns true if the node must report its memory usage now, so that the master can enforce quotas.
+// A new pin or a burst of puts can make the report urgent.
 bool Reporter::usage_is_urgent() {
   const uint64_t wanted = node_.report_rounds().usage_requests();
   const uint64_t committed =

@@ -42,8 +42,8 @@ class Reporter {
 
   // Handles a lost connection, and returns when to reconnect. An empty `error` is not logged.
   Nanos on_lost(const std::string& error, Nanos now);
-  // Returns the report to send at shutdown. Set `stays` if the node may come back with its blocks.
-  // The master then lists the node as offline instead of removing it from the cluster.
+  // Returns the report to send at shutdown. Set `stays` if the node may come back with its blocks,
+  // so that the master keeps it in the cluster as an offline node.
   wire::Report last_report(bool stays, Nanos now);
 
  private:
@@ -55,8 +55,8 @@ class Reporter {
     std::deque<wire::Report> unsent;
     // `resyncs` is true while the node has more of its full block list to resend.
     bool resyncs = false;
-    // `delta` tells the master about replication, for example which copies have finished. It is
-    // sent with the last queued report.
+    // `delta` holds replication updates for the master, such as finished copies. It is attached to
+    // the last report in `unsent`.
     wire::CopyDelta delta;
     Nanos asked_at = 0;
     uint64_t namespaces_reported = 0, versions_seen = 0;

@@ -23,15 +23,15 @@ Restoration::Restoration(Node& node, LogEvent log, Nanos now)
 
 bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
   if (missed.empty()) return false;
-  // Two masters may send the same remove request, on different threads. Hold the lock throughout,
-  // so that the second thread cannot skip the request as done while the first is still applying it.
+  // Two masters may send the same remove request at once. Hold the lock throughout, so that the
+  // second thread waits until the first has applied the request.
   const std::lock_guard lock(mutex_);
   for (const wire::Missed& each : missed) {
     if (!durable_.try_emplace(each.name, false).second) continue;
     const bool before_pins = node_.is_restoring();
     apply(each, now);
-    // A restarting node may get an unpin request before it has restored its pins. The restore would
-    // bring the pin back, so save the request and apply it again afterwards.
+    // A restarting node restores its old pins, which could undo an early unpin request. Save such a
+    // request, and replay it after the restore.
     undurable_.push_back(
         before_pins && each.unpins ? each : wire::Missed{each.name, {}, false, false, {}});
   }
@@ -103,9 +103,8 @@ void Restoration::describe(wire::Join* join, Nanos now) const {
   const std::lock_guard lock(mutex_);
   if (membership_id_ == 0) return;
   for (DiskHistory& disk : join->disks) disk.membership_id = 0;
-  // The id tells the master "I was in this cluster before". A lagging master may not know the node
-  // yet, and would then make it drop its blocks as outdated. So omit the id if any master has
-  // recently confirmed that the node is in the cluster.
+  // A lagging master may not know this node yet, and the membership id would make it wipe the
+  // node's blocks. So omit the id if any master has recently confirmed the node's membership.
   if (now - registered_at_ > timing.master.absence) join->membership_id = membership_id_;
 }
 
@@ -113,6 +112,8 @@ uint64_t Restoration::stale_mark() {
   const uint64_t name = node_.stale_mark().name();
   if (name == 0) return 0;
   const std::lock_guard lock(mutex_);
+  // A master will reply with a request to wipe the disks. Record its id as already handled, so that
+  // the wipe happens only after a restart.
   durable_.try_emplace(name, false);
   return name;
 }
@@ -156,8 +157,8 @@ Nanos Restoration::advance(Nanos now) {
   std::unique_lock lock(mutex_);
   if (mark_ends) undurable_.push_back({node_.stale_mark().end(), {}, false, false, {}});
   const std::vector<wire::Missed> applied = undurable_;
-  // Unpin requests that arrived during startup are replayed below. Clear their flag so that this
-  // happens only once. A second replay could remove pins that clients have set in the meantime.
+  // Make sure that each saved unpin request is replayed only once. A second replay could remove
+  // newer pins.
   for (wire::Missed& missed : undurable_) missed.unpins = false;
   lock.unlock();
   const Nanos next = has_mark ? now + timing.member.join_again : kNever;

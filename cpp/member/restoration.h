@@ -4,7 +4,7 @@
 //   1. The restarted node joins the cluster, but serves no old blocks yet.
 //   2. A master registers the node, and sends the clear and remove requests that the node missed.
 //   3. The node applies them, and then serves and reports the remaining blocks.
-//   4. The node acknowledges each remove request once no restart can undo it.
+//   4. Once a removal is durable, the node acknowledges it.
 //
 // The class is thread-safe, except that calls to advance() must not overlap. The class uses no
 // clock or socket: callers pass `now`.
@@ -25,27 +25,24 @@ class Restoration {
   // Applies the remove and unpin requests that the node missed while offline. Returns true if the
   // caller should now run advance(), which makes the changes durable.
   bool on_missed(std::span<const wire::Missed> missed, Nanos now);
-  // Handles a master's reply. `caught_up` means that the master has sent every clear and remove
-  // request that the node missed while offline. Returns true if the caller should now run
-  // advance(), which starts serving the node's old blocks.
+  // Handles a master's reply. `caught_up` means that the node has now received every clear and
+  // remove request that it missed. Returns true if the caller should run advance().
   bool on_reply(bool caught_up, const Address& master, Nanos now);
-  // Handles a master's confirmation that it has durably registered this node. The reply may also
-  // confirm a request to wipe the node's disks at its next restart. Call this before on_reply().
-  // Returns true if there is new work for advance().
+  // Handles a master's confirmation that this node is durably registered. Call this before
+  // on_reply(). Returns true if the caller should run advance().
   bool on_registered(const wire::Reported& reply, Nanos now);
-  // Adds the id of the node's last cluster to the join request. A master can then tell a returning
-  // node from a new one, even after dropping that node from its list.
+  // Adds the id of the node's last cluster to the join request, so that a master can tell a
+  // returning node from a new one.
   void describe(wire::Join* join, Nanos now) const;
-  // If the SSD journal falls behind, a crash could bring removed blocks back. The node then asks
-  // the masters to have its disks wiped at its next restart, but not before (node/stale_mark.h).
-  // Returns the id of that request, or zero if there is none.
+  // If its SSD journal falls behind, the node asks the masters to mark its disks as stale
+  // (node/stale_mark.h). Returns the id of that request, or zero if there is none.
   uint64_t stale_mark();
-  // Starts serving the node's old blocks once a master allows it, and makes block deletions
-  // durable. This may wait for the SSD. Returns the time at which to call it again.
+  // Starts serving the node's old blocks once a master allows it. It also makes removals durable,
+  // so it may wait for the SSD. Returns when to call it again.
   Nanos advance(Nanos now);
 
-  // A master has rejected these disks as old snapshots, which could bring removed blocks back. This
-  // function records them. The node must then stop.
+  // Records that a master has rejected these disks as old snapshots. The node must then stop,
+  // because the disks could bring removed blocks back.
   void on_outdated(std::span<const uint64_t> disks);
   // Returns the disks that a master rejected because they were restored from an old snapshot. The
   // values are indices into Tier::ids().
@@ -62,13 +59,11 @@ class Restoration {
   const LogEvent log_;
   const Nanos pool_expires_;
   std::atomic<bool> caught_up_{false};
-  // The node's reports to the masters are numbered. `round_` is the number of the first report that
-  // covers all restored blocks.
+  // The masters know all restored blocks once they have received report number `round_`.
   std::atomic<uint64_t> round_{0};
   std::atomic<bool> is_reported_;
   mutable std::mutex mutex_;  // mutex_ guards the fields below.
-  // The masters resend the remove requests that this node missed while offline. `durable_` maps
-  // each request's id to whether its effect would survive a crash.
+  // `durable_` maps the id of each remove request to true once the removal would survive a crash.
   std::map<uint64_t, bool> durable_;
   std::vector<wire::Missed> undurable_;
   uint64_t membership_id_ = 0, mark_seen_ = 0;

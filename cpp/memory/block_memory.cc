@@ -152,8 +152,8 @@ std::span<uint8_t> MemoryCursor::next(uint64_t bytes_max) {
   return {start, bytes};
 }
 
-// Describes up to `bytes_max` bytes at the cursor as a strided 2-D array, and advances past them.
-// A result with 0 rows means that the caller must use next() instead, as for a contiguous block.
+// Returns the block's next bytes (at most `bytes_max`) as a strided 2-D array, and advances the
+// cursor. If the result has no rows, the caller must fall back to next().
 PieceMatrix MemoryCursor::next_matrix(uint64_t bytes_max) {
   PieceMatrix matrix{reinterpret_cast<uint8_t*>(piece_), piece_bytes_, 0, 0, 0, 0};
   if (runs_ == nullptr || used_ > 0 || bytes_max < piece_bytes_) return matrix;
@@ -225,13 +225,12 @@ struct Lattice {
   uint64_t piece_bytes = 0;
   // An array with negative strides extends below its base address. `shift` says how far, in bytes.
   uint64_t shift = 0;
-  // `nested` holds the dimensions that are laid out as in a C array, where one row ends before the
-  // next begins. They are sorted by stride, smallest first.
+  // `nested` holds the dimensions whose rows do not interleave in memory, smallest stride first.
   Dims nested;
   // `nested_reach` is the number of bytes that the `nested` dimensions span, including gaps.
   uint64_t nested_reach = 0;
-  // `loose` holds the dimensions in which a row begins before the previous row has ended. The
-  // overlap check must treat each such row as a separate array.
+  // `loose` holds the dimensions whose rows interleave in memory. Each of these rows must be
+  // checked for overlap separately.
   Dims loose;
   uint64_t lanes = 1;
   bool repeats = false;  // This flag is set if the strided array is known to overlap itself.
@@ -302,8 +301,7 @@ std::optional<uintptr_t> Lane::skip_to(uintptr_t address) {
     const auto stride = static_cast<uint64_t>(dims[i].stride);
     const uint64_t index = std::min(rest / stride, dims[i].count - 1);
     rest -= index * stride;
-    // Step to the next array element as an odometer does. Increment the innermost index that is
-    // below its maximum, and reset all faster-moving indices to zero.
+    // To find the next array element, increment the innermost index that can still grow.
     if (index + 1 < dims[i].count) after = start - base + (index + 1) * stride;
     start += index * stride;
   }
@@ -312,8 +310,8 @@ std::optional<uintptr_t> Lane::skip_to(uintptr_t address) {
 
 class LaneList {
  public:
-  // Adds the blocks to the overlap check. Returns false if their layout is too complex. With
-  // `refuse_repeats`, it also returns false on finding a block that overlaps itself.
+  // Adds the blocks to the overlap check. Returns false if their layout is too complex to check.
+  // Set `refuse_repeats` to also reject self-overlapping arrays, such as those with a zero stride.
   bool add(std::span<const BlockMemory> blocks, uint32_t side, bool refuse_repeats) {
     lanes_.reserve(lanes_.size() + blocks.size());
     const BlockMemory::Runs* known = nullptr;
@@ -342,8 +340,8 @@ class LaneList {
     return true;
   }
 
-  // Returns whether any of the blocks passed to add() overlap. Set `two_sides` to compare two
-  // groups of blocks with each other, ignoring overlaps within a group.
+  // Returns whether any of the added blocks overlap. If `two_sides` is set, overlaps between blocks
+  // with the same `side` are ignored.
   bool overlap(bool two_sides);
 
  private:
@@ -379,8 +377,8 @@ bool sweep(std::span<Lane> lanes, bool two_sides) {
     Lane& lane = lanes[live - 1];
     if (lane.start < visited_end[two_sides ? 1 - lane.side : 0]) return true;
     if (live == 1) return false;
-    // The overlap check merges sorted lists of memory ranges. A list never overlaps itself, so skip
-    // ahead to where the next range of another list begins.
+    // The memory ranges in `lane` cannot overlap each other, so only the other lanes matter. Skip
+    // ahead to the nearest range of another lane.
     const std::optional<uintptr_t> after = lane.skip_to(lanes.front().start);
     uintptr_t& end = visited_end[two_sides ? lane.side : 0];
     end = std::max(end, lane.start + lane.piece_bytes());

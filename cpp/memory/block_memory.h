@@ -22,9 +22,8 @@ class GpuCall;
 // The limit on an array's dimensions is the same as in Python's buffer protocol.
 inline constexpr size_t kArrayDimsMax = 64;
 
-// A StridedRun is a strided array, as in NumPy, with the last dimension varying fastest. Each
-// element is a contiguous piece of `piece_bytes` bytes. A fully contiguous array is stored as one
-// big element.
+// A StridedRun is a NumPy-style strided array, traversed in row-major order. Each element is
+// `piece_bytes` long. A contiguous array is treated as one big element.
 struct StridedRun {
   struct Dim {
     uint64_t count;  // The count is at least 2, because dimensions of size 1 are dropped.
@@ -48,9 +47,8 @@ StridedRun make_run(uintptr_t base, uint64_t item_bytes, std::span<const int64_t
 // one if together they form one contiguous range.
 void append_run(std::vector<StridedRun>* runs, StridedRun run);
 
-// BlockMemory lists, in order, the strided arrays that make up one block. Blocks of the same tensor
-// share that list. A contiguous block, which is the common case, needs only an address and a
-// length.
+// BlockMemory says where one block's bytes are: in a single contiguous range (the common case), or
+// in a sequence of strided arrays.
 class BlockMemory {
  public:
   using Runs = std::vector<StridedRun>;
@@ -118,8 +116,8 @@ class MemoryCursor {
   std::array<uint64_t, kArrayDimsMax> index_;
 };
 
-// Returns whether any two blocks share a byte, or a block overlaps itself. Such memory is rejected
-// as a copy destination.
+// Returns whether the blocks cover any address more than once. Such blocks cannot be the
+// destination of a copy.
 //
 // If an array's rows interleave in memory, the overlap check must examine each row separately.
 // Above about a million such rows, it gives up and reports an overlap to be safe.

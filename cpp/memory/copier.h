@@ -26,9 +26,8 @@ class Copier {
 
   unsigned threads() const { return static_cast<unsigned>(helpers_.size()) + 1; }
 
-  // Calls work(i) for each i in [0, num_units), and waits for all calls to finish. If `alone` is
-  // set, everything runs on the calling thread. For copies below a few hundred KiB, that is faster
-  // than waking a worker.
+  // Calls work(i) for each i in [0, num_units), and waits for all calls to finish. Set `alone` to
+  // use only the calling thread, which is faster for copies below a few hundred KiB.
   void run(size_t num_units, bool alone, const std::function<void(size_t)>& work);
   // Returns a larger thread pool, created on first use, for work that mostly waits for the network.
   Copier& for_sockets();

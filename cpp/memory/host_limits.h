@@ -14,10 +14,9 @@ using IdList = std::vector<unsigned>;  // An IdList holds NUMA node or CPU ids i
 IdList parse_id_list(const std::string& text);  // Parses the kernel's format, such as "0-3,8".
 std::string id_list_text(const IdList& ids);
 
-// MemoryRoom describes the tightest memory limit among the host and the enclosing cgroups.
-// Reclaimable cache counts as available.
+// The host and the process's cgroups each have a memory limit. MemoryRoom describes the tightest.
 struct MemoryRoom {
-  uint64_t available = UINT64_MAX;
+  uint64_t available = UINT64_MAX;  // Reclaimable cache counts as available memory.
   uint64_t limit = UINT64_MAX;
   // `owner` names the source of the memory limit in error messages, for example "the container".
   std::string owner = "the host";

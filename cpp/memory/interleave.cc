@@ -25,8 +25,8 @@ std::vector<uint64_t> mask_of(const IdList& ids) {
 struct MemoryPolicy {
   int mode = MPOL_DEFAULT;
   IdList nodes;
-  // Returns true if the policy only says which NUMA nodes to use, so that the pool may still be
-  // interleaved over them. vLLM sets such a policy for an engine that spans two CPU sockets.
+  // Returns true if the NUMA policy only selects a set of nodes, which still allows interleaving.
+  // vLLM uses such a policy when an engine spans two CPU sockets.
   bool only_confines() const {
     constexpr int kPreferredMany = 5;  // Headers before Linux 5.15 lack MPOL_PREFERRED_MANY.
     return mode == MPOL_BIND || mode == kPreferredMany;

@@ -27,8 +27,8 @@ class Interleave {
  private:
   // The pool is spread over these NUMA nodes. If the list is empty, the kernel places the pages.
   IdList nodes_;
-  // `visit_` holds the CPUs of each NUMA node, for first-touch placement. It is empty if mbind()
-  // works.
+  // If mbind() is unavailable, pages are placed by first touch, and `visit_` lists the CPUs of each
+  // NUMA node. Otherwise it is empty.
   std::vector<IdList> visit_;
   std::string description_;
 };

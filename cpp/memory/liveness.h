@@ -35,10 +35,11 @@ class LivenessMark {
   } head_{};
 };
 
-// A client uses LivenessWatch to detect a node's death. A dedicated thread waits for it, and then
-// runs the `ended` callback once. The constructor throws system_error if the thread cannot start.
+// A client uses LivenessWatch to detect a node's death.
 class LivenessWatch {
  public:
+  // Starts a thread that calls `ended` when the node dies. Throws system_error if the thread cannot
+  // start.
   LivenessWatch(const LivenessWord& word, std::function<void()> ended);
   ~LivenessWatch();
   LivenessWatch(const LivenessWatch&) = delete;

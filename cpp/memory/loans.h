@@ -1,5 +1,5 @@
-// The Loans class tracks which user buffers are in use by puts and gets in progress, so that no
-// operation writes to a buffer that another one is reading or writing.
+// The Loans class acts as a read-write lock on user buffers. While a get is writing to a buffer, no
+// other put or get may use that buffer.
 //
 // Threads: the class is thread-safe.
 // Ownership: a Loan object keeps a reference to the caller's vector of buffers, so the vector must

@@ -20,8 +20,8 @@ constexpr size_t kCacheLineBytes = 64;
 
 enum class CopyKind { kGather, kScatter, kScatterStreaming };
 
-// Stores 16 bytes. If `streaming` is set, the store is non-temporal, which is faster for whole
-// cache lines that are not read soon. It sped up copies into token-major KV pages by 1.3x.
+// Stores 16 bytes. `streaming` selects a non-temporal store, which suits whole cache lines that
+// will not be read soon. It makes copies into token-major KV pages 1.3x as fast.
 // REQUIRES: `to` is 16-byte aligned if `streaming` is set.
 template <bool streaming>
 void store16(uint8_t* to, const void* from) {

@@ -243,8 +243,7 @@ void Pool::count_taken(const LargeSlot& large, bool taken) {
 void Pool::break_frame(uint32_t frame) {
   Frame& record = frames_[frame];
   if (record.size_class == kLargeClass) {
-    // Freed allocations still own parts of this 2 MiB frame. Destroy them one by one. Destroying
-    // the last one marks the frame as free, which ends the loop.
+    // This 2 MiB frame holds only unused allocations. Release them until the whole frame is free.
     while (frames_[frame].kind == FrameKind::kCut) {
       const SlotId* const cells = record.cells.get();
       break_large(*std::find_if(cells, cells + cells_per_frame(kLargeClass),
@@ -252,6 +251,7 @@ void Pool::break_frame(uint32_t frame) {
     }
     return;
   }
+  // Small allocations fill a frame from the front, so they own its first `num_owned` cells.
   for (uint32_t index = 0; index < record.num_owned; ++index) {
     unlink_free(free_small_[record.size_class], record.cells[index]);
     drop_slot(record.cells[index]);
@@ -270,8 +270,8 @@ uint64_t Pool::free_cells() const {
   return frames * cells_per_frame(kLargeClass) + num_open_cells_ + num_kept_cells_;
 }
 
-// Gives a large block up to `most` adjacent 8 KiB cells from `frame`, and returns their number. It
-// uses the first gap that is big enough, or else the longest gap.
+// Allocates up to `most` adjacent 8 KiB cells in `frame`, and returns how many it got. It uses the
+// first gap that is big enough, or else the longest gap.
 uint32_t Pool::give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* large) {
   Frame& record = frames_[frame];
   const uint32_t end = cells_per_frame(kLargeClass);
@@ -329,8 +329,7 @@ void Pool::unlist_large(SlotId slot) {
 
 // ---- take, commit, free ------------------------------------------------------------------------
 
-// Allocates space for one block from the unused end of the size class's current slab. The space is
-// not put on a free list.
+// Allocates space for one block from the unused end of the size class's current slab.
 SlotId Pool::carve(SizeClass size_class) {
   uint32_t& frame = carving_[size_class];
   Frame& record = frames_[frame];
@@ -393,8 +392,8 @@ std::optional<SlotId> Pool::take_large(uint32_t cells) {
   return slot;
 }
 
-// Returns whether to store a small block among the large blocks. Each small size normally gets its
-// own 2 MiB slab. With many rare sizes, nearly empty slabs would waste much of the pool.
+// Giving every rare block size its own 2 MiB slab would waste much of the pool. Returns true if a
+// block of this size class should be stored among the large blocks instead.
 bool Pool::borrows(SizeClass size_class) const {
   constexpr size_t kBegunShare = 4, kBegunMin = 3;
   if (size_class == kLargeClass || free_small_[size_class].size > 0 ||
@@ -419,8 +418,8 @@ Pool::Taken Pool::grant(SlotId slot, uint64_t bytes) {
   slots_[slot].entry = kNoEntry;
   taken_bytes_ += slot_bytes(slot);
   ++num_taken_;
-  // The generation counter works like a seqlock: an odd value means "not readable". Adding 2
-  // invalidates old references to this memory, and keeps the value odd while the block is written.
+  // Change the generation to invalidate old references to this memory. Adding 2 keeps it odd, which
+  // means "not readable", as in a seqlock.
   const uint64_t generation = segment_.header(slot).generation.load(std::memory_order_relaxed) + 2;
   segment_.header(slot).generation.store(generation, std::memory_order_release);
   return Taken{slot, generation, first_extents(slot, bytes)};

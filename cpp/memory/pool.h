@@ -40,9 +40,9 @@ inline constexpr SlotId kNoSlot = UINT32_MAX;
 inline constexpr uint32_t kNoFrame = UINT32_MAX;
 inline constexpr uint32_t kSlotsPerFrameMax = 32768;
 
-// A block of up to 128 KiB takes one fixed-size cell, as in a slab allocator. There are eight size
-// classes per power of two, so padding wastes at most about a ninth of a cell. Tiny blocks can
-// waste more, because cell sizes are multiples of 64 bytes.
+// A block of up to 128 KiB takes one fixed-size cell, as in a slab allocator. Cell sizes are
+// multiples of 64 bytes, with eight sizes per power of two. Except for tiny blocks, padding wastes
+// at most about 11%.
 //
 // A block above 128 KiB is stored in 8 KiB cells that need not be adjacent, so large blocks waste
 // little memory and cannot fragment the pool.
@@ -144,8 +144,8 @@ class Pool {
   std::optional<SlotId> adopt(const Place& place);
 
   // ---- compaction (pool_compaction.cc)
-  // A gap in a partly used slab can only hold blocks of that slab's size class. This array has the
-  // total bytes in such gaps for each size class.
+  // For each size class, Holes counts the free bytes in its partly used slabs. Other size classes
+  // cannot use those bytes.
   using Holes = std::array<uint64_t, kLargeClass + 1>;
   Holes holes() const;
   // Returns candidates for compaction: a few partly used 2 MiB frames, emptiest first.
@@ -172,10 +172,10 @@ class Pool {
   struct Frame {
     FrameKind kind = FrameKind::kAbsent;
     SizeClass size_class = kLargeClass;
-    // A 2 MiB frame is divided into equal cells. `num_owned` counts those that are in use or on a
-    // free list. For small blocks, these are always the first cells of the frame.
+    // A 2 MiB frame is divided into equal cells. `num_taken` counts the cells in use, and
+    // `num_owned` also includes those on a free list.
     uint32_t num_owned = 0;
-    uint32_t num_taken = 0;  // `num_taken` counts the cells that are in use.
+    uint32_t num_taken = 0;
     // A 2 MiB frame is divided into equal cells. cells[i] is the allocation that owns cell i, or
     // kNoSlot.
     std::unique_ptr<SlotId[]> cells;

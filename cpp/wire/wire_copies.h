@@ -1,4 +1,4 @@
-// These messages copy blocks between nodes (docs/wire.md, since version 2):
+// Nodes use these messages to replicate blocks (docs/wire.md, since version 2):
 //   1. Node A tells the master that a block may need another replica (ReplicaCandidate).
 //   2. The master tells node B to copy the block (Order).
 //   3. B fetches the block from A (Pull), stores it, and tells the master (OrderDone).
@@ -79,8 +79,7 @@ struct UsedBlock {
 struct HotBlock {
   BlockKey key;
   uint64_t bytes = 0;
-  // `reader` identifies the host that reads the block often. Zero means that the reads of all
-  // remote hosts together made the block hot.
+  // `reader` is the host whose reads made the block hot. Zero stands for all remote hosts combined.
   uint64_t reader = 0;
   void fields(auto& c) { c(key)(bytes)(reader); }
 };
@@ -128,8 +127,7 @@ struct Order {
   CopyReason reason = CopyReason::kRepair;
   std::string source;  // `source` is the address of the node to copy the blocks from.
   Route route = Route::kDirect;
-  // A node picks a new random id, its epoch, each time it starts. `epoch` is the id that the source
-  // node is expected to have.
+  // `epoch` is the random id that the source node picked at startup.
   uint64_t epoch = 0;
   std::vector<BlockKey> keys;
   // `paths` lists the source node's addresses, if it has several. The enclosing message serializes
@@ -153,13 +151,12 @@ struct DrainProgress {
 };
 // DryRun counts the blocks that the cluster would lose without a node (since wire version 4).
 struct DryRun {
-  // `number` is zero while the master is still counting the node's blocks. Afterwards it is the id
-  // of the dry run that the node requested.
+  // `number` is the id of the dry run, or zero if the results are not ready yet.
   uint32_t number = 0;
   uint64_t blocks = 0;  // The node holds this many blocks.
   uint64_t only_here = 0, only_here_bytes = 0;
-  // `young` is the number of blocks that a drain should copy to other nodes. It excludes blocks so
-  // old that the other nodes would evict them.
+  // `young` counts the blocks that are worth moving off a draining node. Old blocks are not worth
+  // moving, because the other nodes would evict them.
   uint64_t young = 0;
   // This field counts the blocks that would survive without this node, but with too few replicas.
   uint64_t under_replicated_blocks = 0;
@@ -168,19 +165,19 @@ struct DryRun {
   }
 };
 struct CopyInstructions {
-  // To make a node scan for blocks that may need another replica, the master sets `scan` to a new
-  // id. Zero means no scan.
+  // The master can ask a node to list the blocks that may need another replica. `scan` is the id of
+  // that request, or zero if there is none.
   uint64_t scan = 0;
-  // A node lists its blocks to the master in batches. If this flag is set, the blocks in a batch
-  // may have any total size. The master sets the flag for every scan.
+  // A node sends its block list in batches. If this flag is set, a batch is limited only by block
+  // count, not by bytes. The master always sets it for a scan.
   bool counts = false;
   bool wants_candidates = false;
-  // If true, blocks are being copied in the cluster, so even an idle node should report often. The
-  // master can give a node work only when it replies to a report.
+  // A node gets replication work only in the replies to its reports. While replication is under
+  // way, the master sets `busy` to make even idle nodes report often.
   bool busy = false;
   std::vector<Order> orders;
-  // `drain` reports the progress of draining this node. If the node is not draining, only
-  // `drain.left` is set, to the number of under-replicated blocks.
+  // `drain.left` counts the node's under-replicated blocks. The other fields of `drain` are set
+  // only while the node is draining.
   DrainProgress drain;
   void fields(auto& c) {
     c(scan)(counts)(wants_candidates)(busy).list(orders, kOrdersMax, 26)(drain);
@@ -214,8 +211,8 @@ struct Pull {
   // The source node stops adding blocks to its reply once their total size reaches this limit.
   uint64_t bytes_max = 0;
   void fields(auto& c) { c.list(keys)(bytes_max); }
-  // If true, the receiving node will send a `Ping` once it has stored the blocks. The sending node
-  // keeps the blocks until then, so that they are always on at least one node.
+  // If true, the source node keeps the blocks until the destination confirms with a `Ping` that it
+  // has stored them. This way, no block is lost in transit.
   bool confirms = false;
   bool by_rdma = false;  // If true, the destination node can read the blocks by RDMA.
   void fields3(auto& c) { c(confirms)(by_rdma); }
@@ -233,9 +230,8 @@ struct CopiedBlock {
   uint16_t depth = 0;  // `depth` is the block's position in the prompt that last used it.
   uint8_t replicas = 1;
   bool kept = false;
-  // A node rejects copies of a recently removed block, so that replication cannot bring it back.
-  // But a client may have put the block again, and then the copy is valid. `put_again` is the time
-  // since that put, or zero if there was none.
+  // A block may be removed and then put again. `put_again` is the time since that put, or zero if
+  // there was none. Without it, the destination node would reject the block as removed.
   Nanos put_again = 0;
   Label label{};
   void fields(auto& c) {
@@ -246,8 +242,7 @@ struct CopiedBlock {
 // `Pulled` is the reply to a `Pull` request. Its payload is the concatenated bytes of the blocks.
 struct Pulled {
   static constexpr Type kType = Type::kPulled;
-  // The requested blocks may not all fit in one reply. `keys` says how many of the request's keys
-  // the node has processed.
+  // This reply covers only the first `keys` requested blocks, because a reply's size is limited.
   uint32_t keys = 0;
   std::vector<CopiedBlock> blocks;
   // A node limits the rate at which others copy its blocks. `pause` is how long the requester must
@@ -282,8 +277,8 @@ struct Draining {
   void fields4(auto& c) { c(dry_run); }
 };
 
-// Replicate asks the master to copy blocks to `node`. If `node` is empty, the blocks are copied
-// until `replicas` nodes hold them.
+// A `Replicate` request asks the master to copy blocks to `node`. If no node is named, the master
+// brings each block up to `replicas` copies.
 struct Replicate {
   static constexpr Type kType = Type::kReplicate;
   std::vector<BlockKey> keys;

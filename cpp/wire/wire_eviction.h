@@ -19,13 +19,12 @@ inline constexpr uint32_t kPromptTenantBytesMax = 256;
 // A Prompt holds the keys of one prefix match, starting at the prompt's first block.
 struct Prompt {
   std::vector<BlockKey> keys;
-  // If true, the prompt's last block is already cached. A standby master sets this flag when it
-  // forwards the prompt to the leader. Only leaders older than wire version 4 read the flag.
+  // If true, the prompt's last block is already cached. Only masters older than wire version 4
+  // read this flag.
   bool whole = false;
   void fields(auto& c) { c.list(keys)(whole); }
   uint32_t skip = 0;  // `skip` is the number of leading blocks that the client already has.
-  // If true, `keys` continues a prompt that was reported earlier. keys[0] is then the last old
-  // block, and the new blocks follow it.
+  // If true, `keys` continues an earlier prompt, and keys[0] repeats that prompt's last key.
   bool extends = false;
   // If true, a cache hit needs the prompt's last blocks, as with sliding-window attention or Mamba.
   bool needs_tail = false;

@@ -13,8 +13,7 @@ namespace kvstore::wire {
 inline constexpr uint32_t kHitStatsSpacesMax = 1 << 16;
 // The hit statistics of all namespaces that no longer exist are summed under this placeholder id.
 inline constexpr const char* kEndedSpaces = "ended";
-// A master samples lookups to estimate the hit ratio at other capacities. It buffers at most this
-// many sampled keys or lookups.
+// A master buffers at most this many samples (keys or lookups) for its hit ratio estimates.
 inline constexpr uint32_t kSamplesMax = 1 << 17;
 // When recording a trace of lookups, the server buffers at most this many block ids.
 inline constexpr uint32_t kRecordedNamesMax = 1 << 20;
@@ -29,8 +28,7 @@ struct Explain {
   // prefix, so keys[0] is the first missing block.
   std::vector<BlockKey> keys;
   uint16_t ranks = 1;
-  // If true, the master's index is stale. The index lists a node for keys[0], but that node told
-  // the client that it lacks the block.
+  // If true, the master sent the client to a node for keys[0], but the block was not there.
   bool denied = false;
   void fields(auto& c) { c.list(keys)(ranks)(denied); }
 };
@@ -39,16 +37,16 @@ struct Explained {
   // The cached prefix has `blocks` blocks, of which `on_disk` are on the SSD tier.
   uint32_t blocks = 0, on_disk = 0;
   Cause cause = Cause::kNotStored;  // `cause` says why the first missing block is not cached.
-  // `departed` estimates how many of the missing blocks the store has seen before, such as blocks
-  // that it evicted or refused.
+  // `departed` estimates how many of the missing blocks were lost, for example by eviction or a
+  // refused put. The others were never put.
   uint32_t departed = 0;
   // The event that caused the miss, such as an eviction, happened this many nanoseconds ago. The
   // value is -1 if the time is unknown.
   int64_t ago = -1;
   // `remembers` is how far back the store's history of evictions goes, in nanoseconds.
   int64_t remembers = 0;
-  // If true, a node is down or was lost recently, which may explain the miss. A tenant must not
-  // learn which blocks that node held, so it gets only this hint.
+  // If true, a node is down or was lost recently, which may explain the miss. Tenants get no more
+  // detail, because they must not learn which blocks a node held.
   bool node_away = false;
   void fields(auto& c) {
     c(blocks)(on_disk)(cause, kNumCauses)(departed)(ago)(remembers)(node_away);
@@ -179,8 +177,8 @@ struct CurvePoint {
 struct LiveCurve {
   uint64_t dram_bytes = 0, ssd_bytes = 0;  // These are the store's current capacities.
   std::string policy;
-  // `points` holds the estimated hit ratio at several capacities. It is empty until the store holds
-  // some of the blocks that clients look up.
+  // `points` holds the estimated hit ratio at several capacities. It is empty while the cache is
+  // still cold.
   std::vector<CurvePoint> points;
   // `held_blocks` is the store's current capacity, measured in blocks.
   uint64_t held_blocks = 0;
@@ -211,8 +209,8 @@ struct HitStatsReply {
   // with a tenant token.
   LiveCurve curve;
   void fields(auto& c) { c.list(spaces, kHitStatsSpacesMax, 124)(curve); }
-  // `period` is how long the hit statistics have been collected, in nanoseconds. With several
-  // masters, it is the longest such time.
+  // The statistics cover the last `period` nanoseconds. If the masters have different periods, the
+  // longest is reported.
   int64_t period = 0;
   void fields4(auto& c) {
     c(period);
@@ -228,12 +226,11 @@ struct HitStatsReply {
 // SampledMatch holds the sampled keys of one prefix match. Masters exchange these to estimate the
 // hit ratio at other capacities.
 struct SampledMatch {
-  // `time` is when the lookup happened, in nanoseconds. It is relative to when this message was
-  // sent, so it is negative.
+  // `time` is negative: the lookup happened -time nanoseconds before this message was sent.
   int64_t time = 0;
   uint64_t seed = 0;
-  // `blocks` is the number of blocks looked up since the previous sample, and `missed` is how many
-  // were not found. Both cover all keys, not just the sampled ones.
+  // These fields count the block lookups and misses since the previous SampledMatch. They include
+  // the blocks that were not sampled.
   uint64_t blocks = 0, missed = 0;
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(time)(seed)(blocks)(missed).list(keys); }
@@ -246,12 +243,11 @@ struct Samples {
   void fields(auto& c) { c(shift).list(matches, kSamplesMax, 36); }
 };
 
-// `Record` requests capture a trace of prefix lookups. A session's first request starts the trace.
-// Each later request returns the lookups recorded since the previous one.
+// The first `Record` request of a session starts a trace of prefix lookups. Each later request
+// fetches the trace's new entries.
 using Record = Bare<Type::kRecord>;
 struct RecordedMatch {
-  // `time` is when the lookup happened, in nanoseconds. It is relative to when this message was
-  // sent, so it is negative.
+  // `time` is negative: the lookup happened -time nanoseconds before this message was sent.
   int64_t time = 0;
   std::string digest;
   std::vector<uint64_t> names;

@@ -43,9 +43,9 @@ struct OfLease {
   void fields(auto& c) { c(lease); }
 };
 using MakeView = OfLease<Type::kMakeView>;
+// A ticket lets a client share a read lease with another process.
 struct Ticket : OfLease<Type::kTicket> {
-  // A ticket is an id that lets another process use a read lease. `name` is the id that the client
-  // wants, or zero to let the node choose.
+  // `name` is the id for the new ticket. If it is zero, the node picks one.
   Id name{};
   void fields2(auto& c) { c(name); }
 };
@@ -102,18 +102,17 @@ struct Watched {
   // `tiers` says where each requested block is: in DRAM, on SSD or absent (a TierKind).
   std::vector<uint8_t> tiers;
   std::vector<BlockKey> changed;
-  // If true, the client may have missed that some blocks changed tier. It must ask about all its
-  // keys again.
+  // If true, some updates may have been lost, so the client must query all its keys again.
   bool resync = false;
   uint64_t number = 0;
   void fields(auto& c) { c.list(tiers, kBatchBlocksMax).list(changed)(resync)(number); }
 };
 
-// A `Reserve` request allocates space for the blocks of a put. A `Put` request has the same fields,
-// and also carries the data. The client chooses the `attempt` id, so that it can abort the put even
-// if the reply is lost.
+// A `Reserve` request allocates space for the blocks of a put. A `Put` request does the same, and
+// also carries the data.
 struct Reserve {
   static constexpr Type kType = Type::kReserve;
+  // The client chooses the put's id itself, so that it can abort the put even if the reply is lost.
   Id attempt;
   std::vector<BlockKey> keys;
   uint32_t skip = 0;
@@ -136,14 +135,12 @@ struct Reserve {
   // If true, the client is a prefill engine, and its blocks should be kept until a decode engine
   // reads them.
   bool hands_over = false;
-  // If true, the node evicts this session's blocks by plain LRU. This is for models with several KV
-  // cache groups, where a hit needs every group. The adaptive policy might evict one group and
-  // leave the others useless.
+  // If true, the node evicts this session's blocks by plain LRU. Hybrid models need this, because
+  // the adaptive policy might evict one KV cache group and make the others useless.
   bool by_lru = false;
   void fields3(auto& c) { c(hands_over)(by_lru); }
-  // A put normally lists all the keys of its prompt's prefix. For a long prefix that the node
-  // already knows, the client sends an id (`after`) instead. `omitted` is the number of keys left
-  // out.
+  // The client need not resend a long prefix that the node already knows. `omitted` is the number
+  // of keys left out, and `after` is the id of that prefix.
   uint32_t omitted = 0;
   uint64_t after = 0;
   void fields4(auto& c) { c(omitted)(after); }
@@ -156,8 +153,8 @@ struct ReserveMore {
   Id attempt;
   bool chain = true;
   int64_t wait_ns = 0;
-  // Making room for a put can mean waiting until evicted blocks are written to the SSD. If this
-  // flag is set, the node may discard those blocks when the SSD falls behind.
+  // Evicted blocks are normally written to the SSD. If this flag is set and the SSD falls behind,
+  // the node may discard them instead.
   bool unwritten = false;
   void fields(auto& c) { c(attempt)(chain)(wait_ns)(unwritten); }
 };
@@ -194,7 +191,7 @@ struct Write {
   Id attempt;
   std::vector<uint32_t> items;
   uint64_t first = 0;
-  // `bytes` is the number of bytes sent per block. Fewer are sent if the block ends sooner.
+  // The payload holds at most this many bytes of each block.
   uint64_t bytes = 0;
   void fields(auto& c) { c(attempt).list(items, kBatchBlocksMax)(first)(bytes); }
   // If true, the client sent the data without waiting for the reply to its Reserve. The node
@@ -208,13 +205,12 @@ struct Written {
   void fields(auto& c) { c(status); }
 };
 
-// A `Reach` request sets up the UCX transport. The client sends its UCX worker address, and the UCX
-// settings on which both sides must agree. The node replies with its own worker address and remote
-// key, or with its reason for refusing.
+// A `Reach` request sets up the UCX transport. The client and the node exchange their UCX worker
+// addresses, and the node also sends its remote key.
 struct Reach {
   static constexpr Type kType = Type::kReach;
   std::string address;
-  std::string settings;
+  std::string settings;  // The client and the node must agree on these UCX settings.
   void fields(auto& c) { c(address)(settings); }
   // If true, the client asks for a separate UCX address for each of the node's NICs.
   bool by_nic = false;
@@ -227,7 +223,8 @@ struct Nic {
   void fields(auto& c) { c(name, 64)(address)(key); }
 };
 struct PieceKeys {
-  // The list of remote keys is empty if the pool could not be registered with this NIC.
+  // `keys` holds one NIC's RDMA remote keys, one per memory region. It is empty if memory
+  // registration failed on that NIC.
   std::vector<std::string> keys;
   void fields(auto& c) { c.list(keys, kPiecesMax, 4); }
 };
@@ -236,7 +233,7 @@ struct Reached {
   std::string address;
   uint64_t blocks = 0;  // The pool starts at this address in the node's memory.
   std::string key;
-  std::string why;
+  std::string why;  // If the node refuses to use UCX, `why` gives the reason.
   void fields(auto& c) { c(address)(blocks)(key)(why); }
   // `nics` lists the UCX address and remote key of each of the node's NICs. If the list is empty,
   // the client uses `address` and `key` instead.
@@ -245,9 +242,8 @@ struct Reached {
   // Since wire version 4, the pool is registered for RDMA as several memory regions of
   // `piece_bytes` each.
   uint64_t piece_bytes = 0;
-  // The node registers its memory for RDMA in pieces. This list holds each piece's remote key for
-  // each NIC, and replaces `key`. An empty list means that registration is still running, so the
-  // client must retry.
+  // `pieces` holds each NIC's RDMA remote keys, and supersedes `key`. If it is empty, the node is
+  // still registering its memory, and the client must retry.
   std::vector<PieceKeys> pieces{};
   void fields4(auto& c) { c(piece_bytes).list(pieces, kNicsMax, 4); }
 };
@@ -316,8 +312,8 @@ struct Lookup {
   std::vector<BlockKey> keys;
   uint32_t skip = 0;
   bool run = true;
-  // If true, the client asks for zero-copy views of the blocks as part of the lookup. This saves a
-  // separate `MakeView` request. The node may decline.
+  // If true, the lookup also requests zero-copy views of the blocks, which saves a round trip. The
+  // node may decline.
   bool view = false;
   Nanos wait_ns = 0;  // `wait_ns` is how long the node may wait for blocks to load from SSD.
   void fields(auto& c) { c.list(keys)(skip)(run)(view)(wait_ns); }
@@ -329,9 +325,8 @@ struct Lookup {
   // reads them.
   bool hands_over = false;
   void fields3(auto& c) { c(hands_over); }
-  // `ssd_bytes_max` limits how much one request may load from SSD. Above the limit, the node loads
-  // nothing, and the client retries in smaller batches. A single block is exempt. Prefix lookups
-  // send zero, which means no limit.
+  // A batch of several blocks may load at most this many bytes from SSD (0 means no limit). If the
+  // batch needs more, the node loads nothing, and the client must split it.
   uint64_t ssd_bytes_max = 0;
   void fields5(auto& c) { c(ssd_bytes_max); }
 };
@@ -479,16 +474,15 @@ struct Apply {
   uint8_t operation = 0;
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(operation).list(keys); }
-  // A request that marks blocks as recently used can also raise their replication factor to
-  // `replicas`.
+  // When the node marks blocks as recently used, it raises their replication factor to `replicas`.
   uint8_t replicas = 1;
   void fields2(auto& c) { c(replicas); }
   // If true, the client is a prefill engine. The node should keep the blocks until a decode engine
   // reads them.
   bool hands_over = false;
   void fields3(auto& c) { c(hands_over); }
-  // `wait_ns` is how long the request may wait for the SSD. A pin or prefetch always gets at least
-  // the node's default timeout (Node::ssd_wait()).
+  // `wait_ns` is how long the request may wait for the SSD. For pins and prefetches, the node
+  // raises it to at least Node::ssd_wait().
   Nanos wait_ns = 0;
   void fields4(auto& c) { c(wait_ns); }
   // `ttl_ns` makes a pin expire after that time. If `soft` is also set, the node may release the
@@ -503,18 +497,18 @@ struct Apply {
 struct Applied {
   static constexpr Type kType = Type::kApplied;
   uint32_t count = 0;
-  // `lasts` is false if a removed block or a released pin might come back. Either the node could
-  // not write its SSD journal, or it is still restoring pins after a restart.
+  // If false, a remove or unpin could be undone. This happens when the node cannot write its SSD
+  // journal, or is still restoring its pins after a restart.
   bool lasts = true;
   void fields(auto& c) { c(count)(lasts); }
   // These flags describe the outcome for one key. kDone means that the block was removed, pinned or
   // unpinned as requested. kWasKept means that the block had a persistent pin.
   static constexpr uint8_t kDone = 1, kWasKept = 2;
-  // For a remove or unpin request, `results` holds the outcome for each key. Since wire version 5,
-  // it is also filled in for non-persistent pins.
+  // `results` holds the outcome for each key. It is sent for removes, unpins and (since wire
+  // version 5) non-persistent pins.
   std::vector<uint8_t> results{};
-  // `member_records` is the latest hash of the cluster's node list that this node got from a
-  // master. When removing blocks, a client uses the hash to check that its own list is current.
+  // `member_records` is a hash of the master's node list. When a client removes blocks, it uses the
+  // hash to check that its own node list is current.
   uint64_t member_records = 0;
   void fields4(auto& c) { c.list(results, kBatchBlocksMax)(member_records); }
 };
@@ -525,9 +519,8 @@ struct Clear {
   // one.
   uint32_t to = 0;
   void fields(auto& c) { c(to); }
-  // Each namespace has a counter that tells a node whether it missed overwrites while offline
-  // (values/upsert_counter.h). If this flag is set, the request raises that counter instead of
-  // clearing the namespace.
+  // If true, the request does not clear the namespace. It raises the counter that nodes use to
+  // detect missed overwrites (values/upsert_counter.h).
   bool of_counter = false;
   void fields3(auto& c) { c(of_counter); }
 };

@@ -1,5 +1,5 @@
-// These structs of wire version 3 serve operators (docs/wire.md): token revocations, the list of a
-// server's sessions, and the hit statistics that nodes relay between masters.
+// This header defines the messages for revoking tokens, listing sessions, and sharing hit
+// statistics between masters (docs/wire.md, version 3).
 #pragma once
 
 #include <cstdint>

@@ -22,8 +22,8 @@ struct Ping {
   // client sets `failed` to report that this network path has stopped working.
   uint8_t path = kNoPath;
   bool failed = false;
-  // `heard` acknowledges the node's replies on this connection, up to this request number. The node
-  // can then release the blocks that it held for those replies.
+  // The client has received this connection's replies up to request number `heard`. The node may
+  // now release the blocks that it sent in those replies.
   uint64_t heard = 0;
   // These fields count the client's RDMA traffic since the last Ping. The node cannot count it,
   // because one-sided reads bypass its CPU.
@@ -63,10 +63,9 @@ struct Severed {
   // `served` is the number of the last request that reached the node on the failed connection.
   // UINT64_MAX means unknown.
   uint64_t served = UINT64_MAX;
-  // The last reply on a failed connection may have been lost. Some requests, such as `Commit`, are
-  // unsafe to retry, so the node resends their reply here. `reply_type` is zero if no reply is
-  // included.
-  uint16_t reply_type = 0;
+  uint16_t reply_type = 0;  // `reply_type` is the message type of `reply`, or zero for no reply.
+  // A client cannot safely retry a request such as `Commit`. If the connection failed after such a
+  // request, the node resends the reply here.
   std::string reply;
   void fields(auto& c) { c(served)(reply_type)(reply, kKeptReplyBytesMax); }
 };

@@ -29,14 +29,12 @@ struct Label {
   void fields(auto& c) { c(tenant)(model); }
 };
 Label label_in(std::string_view record);
-// An engine publishes its settings by opening an extra, dummy namespace (facts_spec() in
-// kvstore/demand.py). Given the description of that dummy, returns the id of the engine's real
-// namespace. Returns "" for any other namespace.
+// An engine publishes its settings in a dummy namespace (facts_spec() in kvstore/demand.py). If
+// `record` describes such a dummy, returns the id of the engine's real namespace, or else "".
 std::string described_in(std::string_view record);
 
-// Returns the id of the namespace that a client opens. A tenant could send the id of another
-// tenant's namespace. To block that access, an id sent by a tenant is hashed together with the
-// tenant's name.
+// Returns the id of the namespace that a client opens. If a tenant supplies the id, it is hashed
+// with the tenant's name, so that tenants cannot open each other's namespaces.
 std::string digest_of(const Hello& hello);
 
 // `Use` counts the bytes of block data that a namespace or tenant stores. Every replica counts.
@@ -56,8 +54,8 @@ struct NamespaceUsage {
   uint64_t blocks = 0;  // `blocks` is the number of the namespace's blocks in this node's DRAM.
   // Clients have read and put this many bytes since the node started.
   uint64_t read_bytes = 0, put_bytes = 0;
-  // These fields count the namespace's evictions since the node started. The enclosing message
-  // serializes them, in Report::fields3().
+  // These fields count the namespace's evictions since the node started. Report::fields3()
+  // serializes them.
   uint64_t dram_evictions = 0, ssd_evictions = 0;
   bool operator==(const NamespaceUsage&) const = default;
   bool has_blocks() const { return blocks > 0 || use.ssd > 0; }
