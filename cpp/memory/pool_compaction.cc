@@ -62,8 +62,8 @@ std::vector<SlotId> Pool::take_holes(uint32_t frame, SizeClass size_class) {
   Frame& record = frames_[frame];
   if (record.kind != FrameKind::kCut || record.size_class != size_class || record.num_taken == 0)
     return taken;
-  // Moving blocks into an empty 2 MiB frame would gain nothing: it would free one frame and fill
-  // another. So take the slots of empty frames off the free lists first.
+  // Compaction gains nothing if it moves the blocks into an empty 2 MiB frame. To prevent that,
+  // remove the slots of empty frames from the free lists.
   while (idle_.size > 0) break_frame(idle_.head);
   if (size_class == kLargeClass) {
     while (!free_large_.empty()) break_large(free_large_.begin()->second.head);

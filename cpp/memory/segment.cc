@@ -65,8 +65,8 @@ std::unique_ptr<Segment> Segment::create(const Options& options, std::string* er
   const Pages pages = host.transparent_huge_pages() ? Pages::kTransparentHuge : Pages::kOrdinary;
   if (options.kept_fd >= 0)
     return create(options, is_hugetlb(options.kept_fd) ? Pages::kReservedHuge : pages, error);
-  // Try reserved huge pages before checking the available memory. The kernel does not count them as
-  // available, so a host that looks full may still have enough.
+  // The kernel does not count reserved huge pages as available memory. Try them first, because they
+  // may be free even if the host looks full.
   std::string why_not_huge;
   if (options.huge_pages != "off") {
     if (auto segment = create(options, Pages::kReservedHuge, &why_not_huge)) return segment;
@@ -136,7 +136,7 @@ bool Segment::fits(std::string* error) {
 }
 
 std::string Segment::shortage() const {
-  // Reserved huge pages cannot run out, because mmap() has already claimed all that the pool needs.
+  // With reserved huge pages, mmap() has already claimed the memory for the whole pool.
   if (pages_ == Pages::kReservedHuge) return "";
   const MemoryRoom room = host_.memory();
   const uint64_t spare = options_.grow ? std::clamp(std::min(room.limit / 16, bytes() / 4),

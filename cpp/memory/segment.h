@@ -1,7 +1,7 @@
 // A Segment is a node's shared memory: one memfd for block data, and one for the slot headers.
 //
-// Threads: after create(), only the memory's contents change. populate() may run while the pool is
-// in use. Only a slot's owner writes its header (see pool.h).
+// Threads: the object's fields do not change after create(). populate() may run while the pool is
+// in use. A slot's header is written only by the slot's owner (see pool.h).
 //
 // Ownership: the segment owns both memfds and their mappings. A forked child inherits neither
 // mapping.
@@ -43,12 +43,11 @@ struct SegmentTail {
   // `num_needs` is a reference count on the node's shared memory. If the node dies while the count
   // is zero, its local clients free that memory at once. Reads in progress then fail.
   //
-  // Some data must stay readable even if the node dies. The node therefore increments `num_needs`
-  // for each leased prefix hit and each zero-copy read. It also does so for an older client, a
-  // clean shutdown or a warm restart.
-  //
-  // A client that touches a freed huge page can get SIGBUS. A node that uses reserved huge pages
-  // therefore keeps `num_needs` above zero, so that clients never free them.
+  // The node takes a reference whenever its shared memory must outlive it:
+  //   - A client holds a leased prefix hit or a zero-copy view.
+  //   - A client uses an old protocol version.
+  //   - The node shuts down cleanly or does a warm restart.
+  //   - The pool uses reserved huge pages. Touching a freed one can raise SIGBUS.
   std::atomic<uint32_t> num_needs;
 };
 
@@ -127,9 +126,8 @@ class Segment {
   int header_fd_ = -1;
 };
 
-// Calls `use` for each contiguous piece of a block's byte range [first, end). The block has one
-// checksum per `part_bytes` bytes, and a piece never spans two checksums. `use` receives the
-// checksum's index, the piece, and whether this is that checksum's last piece.
+// Calls use(part, piece, ends_part) for each contiguous piece of a block's bytes [first, end).
+// Pieces are also split every `part_bytes` bytes, because each such part has its own checksum.
 template <class Use>
 void for_each_piece(uint8_t* segment, std::span<const Extent> extents, uint64_t first, uint64_t end,
                     uint64_t part_bytes, Use&& use) {

@@ -129,8 +129,8 @@ std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
       *has_more = true;
     }
     if (changes.whole) {
-      // The master needs a full list of the blocks in this part of the table. Blocks may change
-      // during the scan, but the next call reports those changes.
+      // The master needs a full list of blocks. If a block changes during this scan, the next call
+      // reports the change.
       table.scan(number, nullptr, true, [&](const BlockTable::Scanned& one) {
         changes.events.push_back({one.key, one.tier});
       });
@@ -168,9 +168,8 @@ uint64_t Blocks::mean_block_bytes() const {
 }
 
 uint64_t Blocks::spare_bytes(Nanos now) const {
-  // Spare space counts as unlimited while eviction loses nothing of value. That is true if an SSD
-  // takes the evicted blocks. It is also true while old, unwanted blocks are left to evict,
-  // provided that quotas do not force other victims.
+  // Report unlimited space if eviction is harmless. It is harmless if an SSD takes the evicted
+  // blocks, or if there are old, unwanted blocks to evict.
   const bool bounded = planned.is_active(BatchClock::at(now)) && tier_index.tier() == nullptr &&
                        (planned.oldest_overdue() == kNoStamp || quotas.binds());
   return bounded ? evictor.spare_bytes() : NodeLoad::kUnbounded;

@@ -1,6 +1,7 @@
-// Blocks owns the components that manage a node's blocks, and implements the few calls that span
-// several of them. Each component references only those declared before it. See table.h for a
-// block's life cycle and stripes/stripe.h for the locking rules.
+// The Blocks class owns the components that manage a node's blocks. Each component may use only
+// those declared before it.
+//
+// See table.h for a block's life cycle, and stripes/stripe.h for the locking rules.
 // Threads: any. The components start no threads and never wait for space or I/O; Node does that.
 #pragma once
 
@@ -28,9 +29,8 @@ class Blocks {
   // kStale or kOutOfSpace.
   Status reserve(const BlockKey& key, const Namespace& space, uint32_t version, uint64_t length,
                  Stamp stamp, const EvictionLimits& limits, Pool::Taken* taken);
-  // This fast path reserves free slots for a put while locking the pool only once. It evicts
-  // nothing, and stops at the first block that is already stored. The caller uses reserve() for the
-  // remaining blocks.
+  // This is a fast path for reserve(): it reserves many slots under one pool lock, and never
+  // evicts. It stops at the first block that is already stored.
   void reserve_free(KeySpan keys, std::span<const uint64_t> lengths, const Namespace& space,
                     GrantBatch* grants);
   // Records that a put found no space for this block, so that a later miss can be explained.
@@ -47,9 +47,8 @@ class Blocks {
   // eviction policy wants to keep.
   uint64_t spare_bytes(Nanos now) const;
   uint64_t mean_block_bytes() const;  // The mean covers only the blocks in DRAM.
-  // Checks the node's bookkeeping, and returns the first error or an empty string. The caller
-  // passes its own counts of reserved slots (`grants`) and of read leases. The result is reliable
-  // only while the node is idle.
+  // Checks the bookkeeping of an idle node, and returns the first error or "". `grants` and
+  // `leases` are the expected numbers of reserved slots and read leases.
   std::string audit(uint64_t grants, uint64_t leases) const;
 
   BatchClock clock;

@@ -1,6 +1,5 @@
-// ChangeLog queues, for each master, the block changes that have not been reported yet. A change is
-// made and logged under one lock, so a master's index may lag but always converges. The log also
-// records why blocks were dropped, so that the node and the masters can explain misses.
+// ChangeLog queues block changes until the node reports them to each master. It also records why
+// blocks were dropped, so that misses can be explained.
 // Threads: any.
 #pragma once
 
@@ -24,6 +23,8 @@ class ChangeLog {
   ChangeLog(const Stripes& stripes, EvictionRecords& eviction_records, bool log_evictions)
       : stripes_(stripes), eviction_records_(eviction_records), log_evictions_(log_evictions) {}
 
+  // REQUIRES: the caller still holds the lock under which it changed the block. This keeps the log
+  // in order, so each master's index converges.
   void add(const LockedStripe& stripe, const BlockKey& key, const Namespace& space, TierKind tier) {
     watches_.add(space, key);
     for (Log& log : logs_[stripe]) {
@@ -45,18 +46,16 @@ class ChangeLog {
   bool is_synced(const LockedStripe& stripe, size_t master) const {
     return logs_[stripe][master].synced;
   }
-  // Removes and returns the changes queued for this master in one part of the block table. If the
-  // result has `whole` set, the master needs a full snapshot instead. The caller must then add
-  // every block of that part.
+  // Removes and returns the changes queued for this master. If the master needs a full snapshot,
+  // the result has `whole` set, and the caller must fill in the blocks.
   StripeChanges take(const LockedStripe& stripe, size_t master) {
     Log& log = logs_[stripe][master];
     return {stripe->number, !std::exchange(log.synced, true), std::exchange(log.events, {}),
             std::exchange(log.eviction_records, {})};
   }
-  // Makes the node send its full list of blocks to `master` again. With no argument, all masters
-  // get the list, and clients that watch for changes must also start over.
+  // Makes the node resend its full list of blocks to `master`, or by default to all masters.
   void resync(std::optional<size_t> master = std::nullopt) {
-    if (!master) watches_.lose_all();
+    if (!master) watches_.lose_all();  // Clients that watch for changes must start over too.
     stripes_.for_each([&](const LockedStripe& stripe) {
       for (size_t i = 0; i < kMastersMax; ++i) {
         if (master.value_or(i) == i) logs_[stripe][i] = {};

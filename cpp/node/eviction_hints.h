@@ -1,6 +1,5 @@
-// The adaptive eviction policy sends hints that say "keep this block" or "evict it first"
-// (eviction/planned_order.h). EvictionHints applies them to the blocks in DRAM and on SSD. A hint
-// names no namespace, so its key is looked up in all of them.
+// The adaptive eviction policy marks keys as "keep" or "evict first" (eviction/planned_order.h).
+// EvictionHints applies these hints to the blocks in DRAM and on SSD, in any namespace.
 // Threads: any. REQUIRES: callers hold no lock of the block table.
 #pragma once
 
@@ -17,11 +16,10 @@ class EvictionHints {
 
   void apply(const wire::EvictionPlan& plan, Nanos now);
   using Spaces = std::vector<const Namespace*>;
-  // Marks a block as "keep" (`retain` is true) or "evict first" (false). With nullopt, the block is
-  // left unchanged. Returns whether the node holds the block.
+  // Returns whether the node holds the block. If `retain` has a value, also marks the block as
+  // "keep" (true) or "evict first" (false).
   //
-  // `demoted` lists the namespaces to search on SSD, as returned by spaces(). `place` is the key's
-  // index in the caller's batch.
+  // Pass the result of spaces() as `demoted`. `place` is the key's index in its batch.
   bool classify(const BlockKey& key, std::optional<bool> retain, Spaces& demoted, Nanos now,
                 size_t place);
   Spaces spaces() const;  // Returns the namespaces that have blocks on SSD.

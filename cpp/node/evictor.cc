@@ -3,15 +3,13 @@
 namespace kvstore {
 namespace {
 
-// The evictor keeps some slots of each block size free, so that puts need not wait. Free slots
-// cache nothing, so the default is only one free slot per 16 stored blocks. Each size gets at most
-// 256 free slots, or about 64 MiB.
+// The evictor keeps a reserve of free slots for each block size, so that puts need not wait. The
+// next three constants keep the default reserve small, because free slots cache nothing.
 constexpr uint64_t kReserveBytes = uint64_t{64} << 20;
 constexpr uint64_t kReserveSlotsMax = 256;
-constexpr uint64_t kReserveShare = 16;
-// The adaptive policy may be late in naming the blocks to evict. Background eviction waits for it,
-// rather than evict a valuable block. The wait ends when the number of free slots falls to 1/4 of
-// the target.
+constexpr uint64_t kReserveShare = 16;  // Keep at most one free slot per 16 stored blocks.
+// Background eviction may wait for the adaptive policy to choose victims. It stops waiting when
+// only 1/4 of its reserve of free slots is left.
 constexpr uint64_t kLastReserveShare = 4;
 
 }  // namespace
@@ -39,6 +37,7 @@ std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
                                               const EvictionLimits& limits) {
   auto taken = take_within_quota(tenant, length, limits);
   if (taken || !tier_index_.status().online) return taken;
+  // A very long prompt can fill DRAM with new blocks. Make room by moving some of them to the SSD.
   return take_within_quota(tenant, length, {.only_demotes = true});
 }
 
@@ -83,16 +82,14 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   const SizeClass own = shape.size_class;
   const Stamp own_oldest = victims_.oldest_of(own), other_oldest = victims_.oldest_except(own);
   const bool steal = victims_.is_much_older(other_oldest, own_oldest);
-  // If blocks of another size are much older, evict 2 MiB of those instead. Each of them must be
-  // older than the oldest block of the requested size.
+  // If another size class has much older blocks than this one, evict 2 MiB of them first.
   if (steal && evict_other_frame(own, {std::min(limits.stamp, own_oldest), limits.unwritten,
                                        limits.only_demotes}))
     return true;
   if (evict_one({limits.stamp, nullptr, own}, limits)) return true;
-  // If the oldest block cannot be demoted yet because the SSD has a write backlog, give up for now
-  // rather than evict a newer block.
+  // The SSD is too busy to take the oldest block. Give up for now, rather than evict a newer one.
   if (!limits.unwritten && tier_index_.behind()) return false;
-  // The caller forbids dropping blocks, and the SSD refused to take the victim, so give up.
+  // The SSD refused the block, and the caller does not allow dropping it.
   if (limits.only_demotes && own_oldest != kNoStamp) return false;
   if (other_oldest != kNoStamp && evict_other_frame(own, limits)) return true;
   // As a last resort, scan the pool for any 2 MiB frame whose blocks can all be evicted.
@@ -102,9 +99,8 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   return false;
 }
 
-// Frees 2 MiB of memory by packing the blocks of another size more tightly. Returns kStuck if
-// plenty of space is free but the blocks cannot be moved. Evicting more would not help in that
-// case.
+// Frees 2 MiB by compacting the blocks of another size. Returns kStuck if compaction fails despite
+// plenty of free space. More eviction would not help then.
 Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   constexpr uint64_t kStuckBytes = 3 * kFrameBytes;
   Pool::Holes spare = pool_.holes();
@@ -165,9 +161,8 @@ bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
     const auto found = victims_.oldest_frame(own, limits.stamp, passed);
     if (!found) break;
     const auto [oldest, best] = *found;
-    // A large block can span several 2 MiB frames, but reading it marks only the first as used. So
-    // this frame may look old and still hold part of a hot block. In that case, try the other
-    // frames first.
+    // Reading a large block marks only its first 2 MiB frame as used. Its other frames may look
+    // old, but should be evicted last.
     if (evict_frame(best, {oldest + 1, limits.unwritten, limits.only_demotes})) return true;
     passed.push_back(best);
   }
@@ -211,9 +206,7 @@ bool Evictor::write_back(EntryRef ref) {
   return !stripe->entry(id).live() || demote(stripe, id, {}) != Outcome::kTierBehind;
 }
 
-// Copies a block to the SSD tier. The block table is unlocked during the copy, so a client may
-// remove the block meanwhile. A lease keeps the block's memory from being reused. If the block was
-// removed, the SSD write is aborted, so that the block does not reappear.
+// Copies a block to the SSD tier. The block table is unlocked during the copy.
 Evictor::Outcome Evictor::demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits) {
   Tier* const tier = tier_index_.tier();
   if (tier == nullptr) return Outcome::kMayDrop;
@@ -228,12 +221,13 @@ Evictor::Outcome Evictor::demote(LockedStripe& stripe, uint32_t id, const Evicti
   const Tier::Room room = tier->reserve(record.length, name.space, !limits.unwritten);
   if (room.later && !limits.unwritten) return Outcome::kTierBehind;
   if (room.memory.empty()) return Outcome::kRefused;
-  table_.lease(stripe, id);
+  table_.lease(stripe, id);  // The lease keeps the block's memory from being reused.
   stripe.without_lock([&] {
     uint8_t* to = room.memory.data();
     for_each_piece(segment_.data(), extents, 0, record.length, record.length,
                    [&](uint64_t, auto piece, bool) { to = std::ranges::copy(piece, to).out; });
   });
+  // A client may have removed the block during the copy. It must not reappear on the SSD.
   const bool removed = !entry.live() || entry.version != name.space.version.load();
   if (removed) tier->abort(room.ref);
   if (!removed) tier_index_.commit(stripe, name, room.ref, std::move(record));
@@ -261,7 +255,7 @@ bool Evictor::evict_batch(const Shape& shape) {
   const auto query =
       shape.size_class == kLargeClass ? std::nullopt : victims_.batch_query(shape.size_class);
   if (!query) return false;
-  // Other threads may free slots meanwhile, so a large batch could evict more blocks than needed.
+  // Keep the batch small to avoid evicting too much. Other threads may be freeing slots too.
   constexpr uint64_t kVictimsMax = 32;
   const uint64_t wanted = std::min(reserve_lacks(shape), kVictimsMax);
   uint64_t gone = 0;
@@ -276,8 +270,8 @@ bool Evictor::refill_reserves() {
     bool found = true;
     while (found && !reserve_full(shape)) {
       if (evict_batch(shape)) continue;
-      // Without an SSD, an evicted block is lost for good. The adaptive policy may soon name more
-      // blocks that are safe to evict. Wait for that as long as enough slots are free.
+      // Without an SSD, an evicted block is lost for good. So while enough slots are free, wait for
+      // the adaptive policy to choose the victims.
       const uint64_t last = reserve_for(shape) / kLastReserveShare;
       const bool can_wait = victims_.plan_is_active() && tier_index_.tier() == nullptr &&
                             pool_.free_slots(shape, last + 1) > last;
@@ -285,8 +279,7 @@ bool Evictor::refill_reserves() {
       if (can_wait && !victims_.over_quota().empty()) break;
       if (evict_by_plan(shape, {})) continue;
       if (can_wait && victims_.plan_decides()) break;
-      // All blocks of this size may have just been written. So first try to take memory from older
-      // blocks of other sizes.
+      // Even the oldest block of this size may be recent, so try older blocks of other sizes first.
       found = evict_other_frame(shape.size_class, {victims_.oldest_of(shape.size_class)}) ||
               evict_one({kNoStamp, nullptr, shape.size_class}, {});
     }
@@ -302,8 +295,8 @@ uint64_t Evictor::spare_bytes() const {
   return bytes;
 }
 
-// Returns the pool's free space, not counting the slots that the evictor keeps free for puts. A
-// node that is evicting reports zero, because its remaining space is only scattered gaps.
+// Returns the pool's free space, excluding the evictor's reserve. Returns 0 while the node is
+// evicting, because only scattered gaps are left.
 uint64_t Evictor::free_bytes() const { return table_.evicting() ? 0 : unreserved_bytes(); }
 
 uint64_t Evictor::unreserved_bytes() const {

@@ -25,8 +25,8 @@ class Evictor {
 
   // Allocates a slot, evicting within `limits` if necessary.
   std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
-  // Allocates a slot within the tenant's quota. A prompt larger than DRAM leaves no old blocks to
-  // evict. In that case, this call moves even recently used blocks to the SSD.
+  // Allocates a slot within the tenant's quota. As a last resort, it ignores `limits` and moves
+  // recently used blocks to the SSD.
   std::optional<Pool::Taken> take_slot(Tenant* tenant, uint64_t length,
                                        const EvictionLimits& limits);
   // Evicts until every block size in use has its reserve of free slots. Returns false if some size
@@ -34,8 +34,7 @@ class Evictor {
   bool refill_reserves();
   bool reserve_full(const Shape& shape) const { return reserve_lacks(shape) == 0; }
   uint64_t free_bytes() const;
-  // Returns the total size of the blocks marked "evict first", minus the bytes that background
-  // eviction still has to free.
+  // Returns how many bytes of "evict first" blocks will remain after background eviction finishes.
   uint64_t spare_bytes() const;
   // Nothing is evicted while the pool's memory is still being populated, since more space is
   // coming.

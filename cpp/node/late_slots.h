@@ -20,8 +20,8 @@ class LateSlots {
   };
 
  public:
-  // A Hold keeps a slot allocated while a disk read may still write into it. Each pending read has
-  // a reference to the Hold. After free_at_end(), dropping the last reference frees the slot.
+  // A Hold keeps a slot allocated while disk reads may still write into it. Each pending read has a
+  // reference to the Hold.
   class Hold {
    public:
     explicit Hold(const LateSlots& slots) : shared_(slots.shared_) {}
@@ -34,6 +34,7 @@ class LateSlots {
       --shared_->count;
       shared_->freed.notify_all();
     }
+    // Makes the destructor free `slot`.
     void free_at_end(SlotId slot) {
       const std::lock_guard lock(shared_->mutex);
       slot_ = slot;

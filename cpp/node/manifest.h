@@ -1,6 +1,5 @@
-// The manifest is a file in which a stopping node describes its DRAM pool, so that the next process
-// can take the pool over (docs/restarts.md). This header also declares the file locks that show
-// whether a client of the old process still maps the pool.
+// Before a warm restart, the node describes its DRAM pool in a file called the manifest. The next
+// process reads that file to take over the pool (docs/restarts.md).
 // Threads: each object is used by one thread at a time.
 #pragma once
 
@@ -113,10 +112,11 @@ class Manifest {
 };
 
 uint64_t inode_of(int fd);
-// Reopens the pool's file for one client, and locks the byte at offset `lock`. The lock lasts until
-// the client has closed and unmapped the file. A restarted node can thus tell whether the client
-// still has access. Returns an empty descriptor on failure.
+// Reopens the pool's file for one client, and locks the byte at offset `lock`. Returns an empty
+// descriptor on failure.
 Descriptor open_with_lock(int data_fd, uint64_t lock);
+// Tells a restarted node whether a client can still access the pool. Each client holds a file lock
+// until it has closed and unmapped the pool's file.
 bool is_locked(int data_fd, uint64_t lock);
 
 }  // namespace kvstore

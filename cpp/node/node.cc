@@ -53,8 +53,7 @@ std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
                        options.numa, options.host_root, kept_data.fd()},
                       error);
   if (segment == nullptr) return nullptr;
-  // A forked child does not have the node's threads, so only the creating process destroys the
-  // node.
+  // A forked child must not destroy the node, because it cannot join the parent's threads.
   return {new Node(std::move(segment), std::move(tier), options, std::move(kept)),
           [owner = getpid()](Node* node) {
             if (getpid() == owner) delete node;
@@ -118,8 +117,7 @@ Node::~Node() {
 }
 
 void Node::stop() {
-  // Clients free the shared pool's memory when they see the node crash. This stop is not a crash,
-  // so tell them to leave the memory alone.
+  // Clients free the pool's memory if the node crashes. Tell them that this stop is not a crash.
   keep_pages_after_death();
   {
     const std::lock_guard lock(mutex_);
@@ -152,9 +150,8 @@ void Node::clear_namespace(const std::string& digest, uint32_t version) {
 
 uint32_t Node::clear(Namespace& space, uint32_t to) {
   const RoomChange change(*this);
-  // Some namespaces are only counters: their version tracks overwrites in another namespace
-  // (values/upsert_counter.h). If such a counter skips a number, this node may have missed an
-  // overwrite. It then drops the other namespace's objects, which could be stale.
+  // The version may serve as a counter of upserts (values/upsert_counter.h). If it skips a number,
+  // this node may have missed an upsert, so drop the objects that could be stale.
   const Namespace* const counted = blocks_.namespaces.find(upsert_counter_of(space.digest));
   if (counted != nullptr && to > space.version.load() + uint64_t{1}) {
     warm_restart_.note_removal_of_all(*counted);
@@ -167,25 +164,23 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
   return version;
 }
 
-// Ensures that removed blocks cannot reappear from the SSD after a restart. Normally this waits for
-// the SSD's journal. If the journal is too slow, it asks the masters to mark the disks as stale, so
-// that a restart wipes them (stale_mark.h).
 bool Node::make_removals_last(Nanos timeout) {
-  // Disks that failed at startup may come back later, still holding the removed blocks. That is
-  // safe only if the masters can recognise such disks as outdated.
+  // A disk that failed at startup may come back with the removed blocks still on it. The masters
+  // must then be able to detect that the disk is stale.
   if (tier_ == nullptr) return dead_disks_.empty() || stale_mark_.is_possible.load();
   if (!stale_mark_.is_possible.load())
     return tier_->wait_durable(monotonic_now() + kJournalTimeout);
   const Nanos turn = (timeout > 0 ? std::min(timeout, kJournalTimeout) : kJournalTimeout) / 3;
   for (int i = 0; i < 3 && !stale_mark_.is_stored(); ++i) {
     if (tier_->wait_durable(monotonic_now() + turn)) return true;
+    // The SSD's journal is too slow. Ask the masters to mark the disks as stale, so that a restart
+    // wipes them (stale_mark.h).
     stale_mark_.want();
   }
   return stale_mark_.is_stored();
 }
 
-// The load is cached for a millisecond, because every put reply includes it. Free space is updated
-// on each call, since a stale value could make clients overfill this node.
+// Every reply to a put includes these statistics, so they are cached for a millisecond.
 NodeLoad Node::load(Nanos now) {
   const std::lock_guard lock(load_mutex_);
   if (now >= load_expires_) {
@@ -193,6 +188,7 @@ NodeLoad Node::load(Nanos now) {
     load_ = blocks_.load(now);
     load_expires_ = now + kMillisecond;
   } else if (load_.free_bytes > 0) {
+    // Keep the free space up to date, or clients could overfill this node.
     const uint64_t taken = std::max(load_taken_, pool_.taken_bytes());
     load_.free_bytes -= std::min(load_.free_bytes, taken - std::exchange(load_taken_, taken));
   }
@@ -299,11 +295,11 @@ void Node::populate(uint32_t kept_frames, Copier& helpers) {
   for (uint32_t frame = 0, count = 0; frame < segment_->num_frames(); frame += count) {
     const bool is_new = frame >= kept_frames;
     if (is_new && grows_ && !wait_for_need()) break;
-    // Check the host's free memory every kStep frames (2 MiB each). The checks start at frame 1,
-    // because Segment::create() has already faulted in frame 0.
+    // Check the host's free memory at regular intervals. Skip frame 0 (the first 2 MiB), which
+    // Segment::create() has already faulted in.
     if (is_new && frame % kStep == 1 && !wait_for_memory(&error)) break;
-    // Helper threads can fault in memory in parallel. Give them all the work up to the next check
-    // of the host's free memory.
+    // With several threads, fault in a whole batch in parallel. The batch ends where the next check
+    // for free memory is due.
     const uint32_t most = helpers.threads() == 1 ? 1 : kStep - (frame + kStep - 1) % kStep;
     count = std::min(most, (is_new ? segment_->num_frames() : kept_frames) - frame);
     if (!segment_->populate(frame, count, helpers, &error)) break;
@@ -329,8 +325,8 @@ std::string Node::failure() const {
 
 void Node::room_freed() {
   frees_.fetch_add(1);
-  // No put is asleep, so skip the wakeup. A put that is about to sleep will see the new frees_,
-  // because it increments num_sleeping_ first and reads frees_ afterwards.
+  // This shortcut cannot lose a wakeup, because RoomWait::sleep() increments num_sleeping_ before
+  // it checks frees_.
   if (num_sleeping_.load() == 0) return;
   const std::lock_guard lock(mutex_);
   room_.notify_all();
@@ -368,8 +364,7 @@ void Node::evict_in_background() {
       blocks_.evictor.refill_reserves();
       room_freed();
     } catch (const std::bad_alloc&) {
-      // Background eviction ran out of heap memory. Wake the waiting puts, so that they try to
-      // evict by themselves and can report any error.
+      // Wake the puts that wait for space. They will retry the eviction and report any error.
       room_freed();
     }
     lock.lock();
@@ -411,16 +406,15 @@ void Node::scrub_in_background() {
     sweep_cleared();
     end_expired(monotonic_now());
 #ifndef __SANITIZE_THREAD__
-    // The scrubber verifies checksums without a lock, and ignores the result if the block was
-    // overwritten meanwhile. This race is harmless, but ThreadSanitizer would report it.
+    // The scrubber reads blocks without a lock, which ThreadSanitizer would report. The race is
+    // harmless, because the scrubber ignores blocks that change during the read.
     blocks_.scrubber.scrub(kScrubBytes, kScrubBlocks);
 #endif
     lock.lock();
   }
 }
 
-// Revokes expired leases, and tells a waiting put what could still free space. The result says how
-// many slots unfinished puts hold, and when the next lease expires.
+// Revokes expired leases. Returns the number of reserved slots and the next lease expiry time.
 Node::Outlook Node::look_for_room(Nanos now) {
   Outlook outlook;
   for (const auto& session : sessions()) {
@@ -431,12 +425,11 @@ Node::Outlook Node::look_for_room(Nanos now) {
   return outlook;
 }
 
-// Another put may be about to free space. As it runs, it shows up in one counter after another.
-// Read the counters in the same order, or that put could slip through unseen:
-//   1. num_changes_, while it reserves slots.
-//   2. `granted`, while it writes.
-//   3. num_changes_ again, while it commits.
-//   4. frees(), once it is done.
+// A concurrent put goes through four stages. Check them in this order, or the put could be missed:
+//   1. Reserving slots (num_changes_).
+//   2. Writing (`granted`).
+//   3. Committing (num_changes_ again).
+//   4. Finished (frees()).
 bool RoomWait::useless(uint64_t own) {
   const Nanos now = monotonic_now();
   const bool beginning = node_.num_changes_.load() > 0;
@@ -449,13 +442,12 @@ bool RoomWait::useless(uint64_t own) {
   const std::lock_guard lock(node_.mutex_);
   if (!changing && lapse == kNever && granted <= node_.granted_to_waiting_ &&
       node_.frees() == frees_) {
-    // This put gives up, so its slots will soon be available. Stop counting them as held by a
-    // waiting put. Otherwise the other puts would see a deadlock and give up too.
+    // This put gives up and will release its slots. Record that now, so that the other puts keep
+    // waiting instead of giving up too.
     node_.granted_to_waiting_ -= std::exchange(own_, 0);
     return true;
   }
-  // Space can become free without a wakeup, so set a timer. While other work on the pool is in
-  // progress, check again shortly. Otherwise, check when the next lease expires.
+  // Space can become free without a wakeup, so set a timer to check again.
   look_again_ = changing || lapse != kNever ? now + kLookAgain : kNever;
   if (!changing && lapse != kNever) look_again_ = std::max(lapse + 1, look_again_);
   return false;

@@ -1,8 +1,8 @@
 // Node is a storage node inside a process. It supplies the clock and the background threads, while
 // Pool, Blocks and Session make the decisions.
 //
-// Threads: any. Six background threads populate memory, evict, scrub, prefetch, compute the
-// hit-ratio curve, and clean up after a warm restart. The Copier's threads help with copies.
+// Threads: any. The node runs six background threads, for tasks such as eviction and prefetching.
+// The Copier has its own threads.
 // Ownership: the node owns its pool, tier and table. Stores and zero-copy views keep it alive.
 #pragma once
 
@@ -38,20 +38,19 @@ class Node {
   // Opens a client session. Returns null if the node already has too many namespaces, or too many
   // distinct values of `part_bytes` (the bytes per checksum).
   std::shared_ptr<Session> open_session(const std::string& namespace_digest, uint64_t part_bytes);
-  // A client can share its leased blocks by passing an id, the `ticket`, to another client of the
-  // same namespace. redeem() gives the receiving session its own leases on those blocks. Returns
-  // null if the ticket is unknown.
+  // Clients of one namespace can share leased blocks by passing a ticket. This call gives `session`
+  // its own leases on those blocks. Returns null if the ticket is unknown.
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket, Session& session);
 
   // tier(), ssd_tier() and ssd() return null on a node without an SSD tier.
   Tier* tier() { return tier_.get(); }
   SsdTier* ssd_tier() { return dynamic_cast<SsdTier*>(tier_.get()); }
   Disks* ssd() { return ssd_tier() == nullptr ? nullptr : &ssd_tier()->disks(); }
-  // Returns the disks' error messages if all disks failed at startup.
+  // If all disks failed at startup, this returns their error messages.
   const std::vector<std::string>& dead_disks() const { return dead_disks_; }
   StaleMark& stale_mark() { return stale_mark_; }
-  // Waits until a restart can no longer bring back the blocks removed so far. Returns false on
-  // timeout. A `timeout` of 0 selects the default.
+  // Waits until all earlier block removals are durable. Returns false on timeout. A `timeout` of 0
+  // selects the default.
   bool make_removals_last(Nanos timeout);
   Promoter& promoter() { return promoter_; }
   Prefetcher& prefetcher() { return prefetcher_; }
@@ -149,8 +148,7 @@ class Node {
   std::shared_ptr<Segment> segment_;
   std::unique_ptr<Tier> tier_;
   Pool pool_;
-  // pin_ unpins the pool's memory when destroyed, so it must be destroyed before pool_ and
-  // segment_.
+  // pin_ must be destroyed before pool_ and segment_, because its destructor unpins their memory.
   PoolPin pin_;
   Blocks blocks_;
   OwnPlanner planner_{blocks_, segment_->bytes()};
@@ -231,9 +229,8 @@ class RoomWait {
   RoomWait& operator=(const RoomWait&) = delete;
 
   void attempt() { frees_ = node_.frees(); }
-  // Returns true if the put should give up, because nothing in progress can free space. Several
-  // puts may be deadlocked, each waiting for the others' slots. Then only the last one to ask gives
-  // up. `own` is the number of slots that this put holds.
+  // Returns true if the put should give up, because waiting cannot free any space. If several puts
+  // are deadlocked, only one gives up. `own` is the number of slots that this put holds.
   bool useless(uint64_t own);
   // Returns true once the put has waited too long for the SSD to catch up on writes. From then on,
   // the put evicts blocks without copying them to the SSD.

@@ -52,7 +52,7 @@ _workers: weakref.WeakSet[Worker] = weakref.WeakSet()
 
 
 def watch_engine(scheduler: Watcher) -> None:
-    """Installs the hooks that notify `scheduler` of weight changes and of a MultiConnector."""
+    """Patches vLLM to tell `scheduler` when the weights change or a MultiConnector is in use."""
     _schedulers.add(scheduler)
     _hook(internals.CALL_WORKERS, _before_rpc)
     _hook(internals.SHARE_REQUEST, _before_shared_request)
@@ -85,7 +85,7 @@ def _with_pool_reset(plain: Callable[..., Any], block_pool: Any, *given: Any, **
 
 
 def watch_offloading(tier: Tier) -> None:
-    """Gives the tier access to its OffloadingConnector, and notifies it of requests and resets."""
+    """Patches vLLM's OffloadingConnector to notify `tier` of startup, lookups and cache resets."""
     _tiers.add(tier)
     _wrap(internals.BIND_OFFLOADING, _with_cache_manager)
     _wrap(internals.MATCH_OFFLOADING, _with_match)
@@ -167,7 +167,7 @@ def _weights_of(core: Any) -> list[WeightVersion]:
 
 
 def _before_shared_request(*_: Any, **__: Any) -> None:
-    """Records that kvstore runs inside a MultiConnector, which its own config does not show."""
+    """Records that kvstore runs inside a MultiConnector. kvstore's config does not reveal this."""
     for scheduler in _schedulers:
         scheduler.alone = False
 
@@ -183,10 +183,9 @@ def _before_pause() -> None:
 
 
 def _before_step(scheduler_output: Any) -> None:
-    """Waits for transfers on the pages that the step will overwrite.
+    """Waits until no transfer uses the pages that this step will overwrite.
 
-    `handle_preemptions` is too late for this, because the runner zeroes and copies pages before
-    calling it.
+    Waiting in `handle_preemptions` would be too late, because vLLM overwrites some pages earlier.
     """
     for plan in internals.plans_of(scheduler_output):
         if isinstance(plan, Plan):

@@ -66,7 +66,7 @@ def _require_field(module: str, owner: str, name: str) -> None:
 
 
 def check_scheduler() -> None:
-    """Checks at startup for the vLLM fields that the scheduler will need while serving."""
+    """Checks at startup that vLLM has all the fields that the scheduler needs."""
     for name in ("kv_connector_block_state", "new_block_ids_to_zero", "kv_cache_block_copies"):
         _require_field("vllm.v1.core.sched.output", "SchedulerOutput", name)
     _require_field(SHARE_REQUEST.module, "MultiKVConnectorMetadata", "metadata")
@@ -85,10 +85,10 @@ def check_scheduler() -> None:
 
 
 def checkpoints(step: Any) -> dict[int, tuple[str, int]]:
-    """Returns the pages into which vLLM copies a Mamba state partway through this prefill step.
+    """Returns the Mamba checkpoints of this prefill step, as {page: (request id, n)}.
 
-    These pages are not in any block table. Each page maps to (request id, n), and holds that
-    request's state after the first n of its tokens in this step.
+    Each page holds the state after the request's first n tokens of this step. These pages are not
+    in any block table.
     """
     by_table = (step.mamba_prefill_checkpoints or {}) if _since(36) else {}
     return {
@@ -197,8 +197,7 @@ def runner_v2(vllm_config: Any) -> bool:
 def promised_depth(vllm_config: Any) -> int:
     """Returns the maximum number of steps that vLLM can have queued on the GPU.
 
-    Returns 0 if a queued step may still write to a page that vLLM has freed. Every KV load must
-    then wait for all queued steps (see queued_steps.py).
+    Returns 0 if vLLM may write to a page after freeing it (see queued_steps.py).
     """
     if not _since(36):
         return 0
@@ -223,9 +222,9 @@ def environment(name: str) -> Any:
 
 
 def variables(known: Container[str]) -> tuple[dict[str, object], dict[str, object]]:
-    """Returns the values and defaults of vLLM's environment variables that are set.
+    """Returns (values, defaults) for vLLM's environment variables.
 
-    Variables in `known` are left out.
+    Skips a variable if it is unset or listed in `known`.
     """
     values, defaults = {}, {}
     for name, read in _name("vllm.envs", "environment_variables").items():
@@ -279,9 +278,8 @@ def draft_keeps_kv(vllm_config: Any) -> bool:
 def draft_looks_ahead(vllm_config: Any) -> bool:
     """Returns whether vLLM shortens every cache hit by one block.
 
-    vLLM before 0.35 does so for EAGLE, whose KV depends on the next token. vLLM then keeps Mamba
-    states and sliding windows for that earlier position, so the connector must shorten its hits
-    too.
+    vLLM before 0.35 does this for EAGLE, whose KV depends on the next token. The connector must do
+    the same, so that its hits end where vLLM keeps Mamba states and sliding windows.
     """
     speculation = vllm_config.speculative_config
     return speculation is not None and not _since(35) and bool(speculation.use_eagle_block_drop())
@@ -355,11 +353,7 @@ def serves_any_kind() -> bool:
 
 
 def _inherited_kind(manager: Any) -> str | None:
-    """Classifies an unknown layer type by its vLLM cache manager.
-
-    For example, the result is "window" if the manager frees pages as `SlidingWindowManager` does.
-    The default is "full" (full attention), where a hit needs every block.
-    """
+    """Infers a layer's kind, such as "window" or "full", from its vLLM cache manager class."""
     if issubclass(manager, _name(_MANAGERS, "CrossAttentionManager")):
         return None  # Cross-attention pages hold encoder KV, which a token prefix cannot identify.
     rules = {"SlidingWindowManager": "window", "ChunkedLocalAttentionManager": "chunk"}
@@ -436,7 +430,7 @@ def cache_bytes(vllm_config: Any, kv_cache_config: Any) -> int:
     if _since(36):
         page_bytes = sum(stage.bytes_per_block for stage in kv_cache_config.pipeline_stages)
         return int(page_bytes * kv_cache_config.num_blocks * parallel.tensor_parallel_size)
-    # vLLM before 0.36 reports the cache size of only the first pipeline stage. Use it for each one.
+    # vLLM before 0.36 reports only the first pipeline stage's size. Assume all stages are equal.
     of_first = max((tensor.size for tensor in kv_cache_config.kv_cache_tensors), default=0)
     return int(of_first * parallel.pipeline_parallel_size * parallel.tensor_parallel_size)
 
@@ -480,11 +474,8 @@ def is_same_on_all_ranks(spec: Any) -> bool:
 
 
 def head_replicas() -> dict[tuple[str, int], int]:
-    """Returns, for each attention module, how many TP ranks hold a copy of the same KV head.
-
-    The keys are (module name, head size). Only the model's QKV projections know the count. A
-    connector has no reference to the model, so this function finds them with `gc.get_objects`.
-    """
+    """Returns how many TP ranks share each KV head, keyed by (attention module name, head size)."""
+    # A connector has no reference to the model, so find its modules through the garbage collector.
     module = _name("torch.nn", "Module")
     # Unfreeze vLLM's objects, because `gc.get_objects` does not list frozen ones.
     frozen = gc.get_freeze_count()
@@ -500,7 +491,7 @@ def head_replicas() -> dict[tuple[str, int], int]:
 
 
 def group_facts(group: Any) -> object:
-    """Returns a KV cache group's page layout and caching rules, for hashing as a string."""
+    """Returns a KV cache group's page layout and caching rules. The caller hashes them as text."""
     return (group.manager_config, group.kv_cache_specs) if _since(35) else group.kv_cache_spec
 
 
@@ -545,10 +536,7 @@ def block_extra_keys(request: Any, start: int, end: int, media: int) -> tuple[An
 
 
 def hit_tokens(kv_cache_config: Any) -> int | None:
-    """Returns n if a cache hit may end at any multiple of n tokens, even inside a block.
-
-    Returns None if a hit must consist of whole blocks.
-    """
+    """Returns the granularity of cache hits in tokens, or None if hits must be whole blocks."""
     groups = kv_cache_config.kv_cache_groups
     if not _since(36) or any(group.prefix_replay_tokens for group in groups):
         # Some models recompute the last tokens of every cache hit. Their hits must be whole blocks.
@@ -558,10 +546,10 @@ def hit_tokens(kv_cache_config: Any) -> int | None:
 
 
 def retention(kv_cache_config: Any, request: Any, lookahead: int) -> tuple[int | None, list[int]]:
-    """Returns the prompt positions at which vLLM caches the KV of sliding-window layers.
+    """Returns (interval, positions), which say where vLLM caches sliding windows in a prompt.
 
-    The result is (interval, positions). vLLM caches that KV every `interval` tokens, and also at
-    each of `positions`. An interval of None means everywhere, and 0 means only at `positions`.
+    For example, (1024, [300]) means every 1024 tokens and also at token 300. An interval of None
+    means everywhere, and 0 means only at `positions`.
     """
     ends = _name("vllm.v1.core.kv_cache_coordinator", "replay_boundaries")
     boundaries = [*ends(request.num_prompt_tokens, lookahead), request.shared_prefix_boundary]
@@ -593,8 +581,7 @@ def keeps_answers() -> bool:
 def cached_tokens(block_pool: Any, page: int) -> int | None:
     """Returns the length in tokens of the cached prefix that ends in this page.
 
-    Returns None if the page is not in vLLM's prefix cache. This function needs vLLM 0.36 or later,
-    which `keeps_answers()` checks.
+    Returns None if the page is not cached. Requires vLLM 0.36 or later.
     """
     tokens: int | None = block_pool.blocks[page].block_hash_num_tokens
     return tokens
@@ -618,7 +605,7 @@ def encoder_has_outputs(engine_core: Any) -> bool:
 
 
 def hit_sources() -> Any:
-    """Returns vLLM's `CacheHitSource` enum. This is never called on vLLM 0.31, which lacks it."""
+    """Returns vLLM's `CacheHitSource` enum. Requires a release newer than 0.31."""
     return _name("vllm.v1.metrics.cache_hit_source", "CacheHitSource")
 
 
@@ -738,7 +725,7 @@ def take_tier_arguments(given: dict[str, Any]) -> dict[str, Any]:
 
 
 def claim_rows(job: Any) -> bool:
-    """Reserves the memory in vLLM's CPU tier into which a load job will write.
+    """Reserves memory in vLLM's CPU tier for a load job.
 
     Returns False if the CPU tier is full or the job was cancelled.
     """

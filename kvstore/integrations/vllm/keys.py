@@ -36,9 +36,10 @@ _MEDIA_SETTINGS: Final = (
 def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     """Returns a fingerprint of the weights and of the settings that affect the KV.
 
-    The user can supply a name for the weights (`named`), which is hashed instead of their files.
-    Likewise, `draft_name` is hashed instead of the draft model's paths. Call this only in the
-    scheduler, because workers modify their configuration.
+    If the user names the weights (`named`), the name is hashed instead of the files. `draft_name`
+    likewise replaces the draft model's paths.
+
+    Call this only in the scheduler, because workers modify their configuration.
     """
     model, load = vllm_config.model_config, vllm_config.load_config
     if load.load_format in _FROM_OTHER_PROCESSES and not named:
@@ -92,9 +93,9 @@ def cache_dtype(vllm_config: Any) -> str:
 
 
 def with_variables(weights: Identity, of_workers: Iterable[str] = ()) -> Identity:
-    """Adds the environment variables that affect the KV to the weights' fingerprint.
+    """Extends the fingerprint `weights` with the environment variables that affect the KV.
 
-    It covers this process's variables and those that the workers have reported (`of_workers`).
+    The variables come from this process and from the workers (`of_workers`).
     """
     if not (variables := _logged(sorted({*separating_variables(), *of_workers}))):
         return weights
@@ -130,12 +131,11 @@ def _without_paths(fields: Any) -> Any:
 def _config_text(model: Any, *, nested_paths: bool = True) -> str:
     """Returns the model's configuration as JSON, without its path and transformers version.
 
-    An EAGLE draft model has a second configuration nested inside. With `nested_paths=False`, the
-    path is removed from the nested configuration too.
+    With `nested_paths=False`, both are also removed from nested configurations, such as EAGLE's.
     """
     fields = model.hf_config.to_dict()
     text_fields = fields.get("text_config") or fields
-    # Llama 4 computes `attn_temperature_tuning` only in the workers. Compute it here to hash it.
+    # Llama 4 sets this field only in the workers, so the scheduler must compute it for the hash.
     if "attn_temperature_tuning" in text_fields:
         given = model.try_get_generation_config() | model.override_generation_config
         tuning = given.get("attn_temperature_tuning", model.max_model_len > 32768)
@@ -217,14 +217,9 @@ class RequestKeys:
         self._media_settings = media_settings(vllm_config)
 
     def end(self, request: Any) -> int | None:
-        """Returns the token position at which caching must stop, or None if there is no limit.
-
-        Caching stops at the first image or other media item in two cases:
-
-        - vLLM does not hash the content of media.
-        - The LoRA adapter also applies to the encoder. vLLM may then reuse encoder outputs from an
-          older version of the adapter.
-        """
+        """Returns the position of the first media item that is unsafe to cache, or None."""
+        # An image cannot be cached safely unless vLLM hashes its content.
+        # Caching is unsafe with encoder LoRA, as vLLM may reuse an old adapter's encoder outputs.
         uncovered = self._media_counted or (self._lora_changes_media and request.lora_request)
         if uncovered and request.mm_features:
             return int(min(feature.mm_position.offset for feature in request.mm_features))
@@ -233,11 +228,9 @@ class RequestKeys:
     def extra(
         self, request: Any, blocks: range, size: int, adapter: bytes
     ) -> list[bytes | None] | None:
-        """Returns, for each block, the bytes that are hashed into its key besides the tokens.
+        """Returns each block's extra hash input, such as the cache salt, or None if there is none.
 
-        They cover the cache salt, LoRA adapter, media and prompt embeddings. Returns None if the
-        request has none of these. `size` is the number of tokens per block, and `adapter` is the
-        LoRA adapter's digest.
+        `size` is the number of tokens per block. `adapter` is the LoRA adapter's digest.
         """
         named = extra_keys(request, blocks, size)
         if not named:

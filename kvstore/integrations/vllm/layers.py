@@ -20,11 +20,11 @@ from kvstore.integrations.vllm.plan import Move
 class StepLayers:
     """Tracks the layer-wise transfers of the current step.
 
-    vLLM is expected to call `wait_for` before it computes each layer. If vLLM ever skips that call
-    during a load, `hooked` becomes False, and the worker stops loading layer by layer.
+    vLLM is expected to call `wait_for` before it computes each layer.
     """
 
     def __init__(self) -> None:
+        # If vLLM fails to wait for a layer's load, this becomes False and layer-wise loading stops.
         self.hooked = True
         # `_places` maps a layer name to its KV group and its index within that group.
         self._places: dict[str, tuple[int, int]] = {}

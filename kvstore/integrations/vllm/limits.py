@@ -12,7 +12,7 @@ from typing import Final
 
 LOAD: Final = "max_load_tokens"
 OFFLOAD: Final = "max_offload_tokens"
-# `SLIP` is how similar (0 to 1) a name must be to count as a typo of, say, "max_load_tokens".
+# An unknown parameter counts as a typo if it is at least 90% similar to a known one.
 SLIP: Final = 0.9
 
 
@@ -38,8 +38,8 @@ class Limits:
 def read_limits(params: object) -> Limits:
     """Parses a request's limits on loading and saving tokens.
 
-    A malformed or misspelled limit becomes 0, so that a typo cannot cause a private prompt to be
-    stored. Raising an error is not an option, because the scheduler cannot reject requests.
+    The scheduler cannot reject a request, so a malformed or misspelled limit is treated as 0. That
+    way, a typo never causes a private prompt to be stored.
     """
     if not isinstance(params, dict):
         return Limits()

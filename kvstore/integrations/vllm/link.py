@@ -82,7 +82,7 @@ class Link:
         self.groups: list[tuple[int, kvstore.KVGroup]] = []
         # These store clients look up KV that was saved with other pipeline-parallel layouts.
         self.others: list[kvstore.Store] = []
-        # With the "pipeline_splits" option, `splits` searches the KV of every pipeline layout.
+        # This object looks up KV across the pipeline layouts in the "pipeline_splits" option.
         self.splits: Splits | None = None
 
     def _private_memory(self, kv_cache_config: Any) -> StoreOptions | None:
@@ -195,8 +195,7 @@ class Link:
     def _capacities(self, spec: kvstore.BlockSpec) -> Capacities:
         """Returns the capacities of the store and of the engine's own cache.
 
-        The token counts ignore the space for recurrent-state snapshots, because it depends on the
-        workload.
+        The estimate ignores Mamba snapshots, because their number depends on the workload.
         """
         keys, of_tables = GroupKeys(spec), Counter[int]()
         of_attention = of_all = 0.0
@@ -208,16 +207,16 @@ class Link:
             of_all += block_bytes / group.block_tokens
             if group.kind != "state":
                 of_attention += block_bytes / group.block_tokens
-        # A vLLM page must fit a block of any KV group, so estimate its size from the largest block.
-        # Every rank saves its own Mamba state, so counting states would overestimate the page size.
+        # Ignore Mamba states. Every rank saves its own, which would inflate the page size estimate.
         tables = {table for table, group in self.groups if group.kind != "state"} or of_tables
+        # A vLLM page must be big enough for the largest block of any KV group.
         page_bytes = max(of_tables[table] for table in tables)
         return Capacities(self._store_bytes, self._num_pages * page_bytes, of_attention or of_all)
 
     def _warn_of_sizes(self, capacities: Capacities) -> None:
         if small := capacities.warning(private=self._node is not None):
             _log.warning("%s", small)
-        # vLLM hides the data-parallel size of dense models. A nonzero index still reveals replicas.
+        # Test the data-parallel index, because vLLM hides the data-parallel size for dense models.
         if self._node is not None and self._config.parallel_config.data_parallel_index:
             _log.warning(
                 "each data-parallel replica has a private node, so none hits what another has "
@@ -300,14 +299,10 @@ class Link:
             self._answers = False
 
     def tend(self) -> None:
-        """Does the housekeeping of each step.
-
-        It discards the results of lookups that nobody waits for any more. If the engine runs its
-        own node, it also logs that node's warnings, and restarts the node if it has exited.
-        """
+        """Does the housekeeping of each step, such as restarting a private node that has exited."""
         if self.store is not None:
             for store in (self.store, *self.others):
-                store.drain()
+                store.drain()  # Discard the results of abandoned lookups.
         elif (steps := self._steps_waited + 1) < _DESCRIBE_STEPS_MAX:
             self._steps_waited = steps
         else:  # Some workers have never replied. Fail, or every request would wait forever.

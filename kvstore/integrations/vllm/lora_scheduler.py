@@ -22,16 +22,13 @@ _log = init_logger("vllm.kvstore")
 
 @dataclass(slots=True)
 class Adapter:
-    """The LoRA adapter of one request.
-
-    `digest` is the hash of the adapter's weights. It is None until every worker has reported its
-    hash. It is b"" if the adapter has changed or could not be hashed, and the request then bypasses
-    the store.
-    """
+    """The LoRA adapter of one request."""
 
     ticket: int
     lora_id: int
     name: LoraName
+    # `digest` is the hash of the adapter's weights, or None until all workers have reported it.
+    # If the adapter changes or cannot be hashed, `digest` is b"" and the request skips the store.
     digest: bytes | None = None
     read_only: bool = False
     # `answers` maps each worker's (stage, rank) to the digest that it reported.
@@ -110,12 +107,9 @@ class SchedulerAdapters:
 
 
 def _joined(answers: dict[tuple[int, int], bytes]) -> bytes:
-    """Combines the workers' digests of a LoRA adapter. Returns b"" if any digest is empty.
-
-    If all digests are equal, that digest is returned, so engines with different worker counts can
-    share KV. Otherwise, as with expert parallelism, the digests are hashed together.
-    """
+    """Combines the workers' LoRA digests into one. They can differ under expert parallelism."""
     digests = [digest for _, digest in sorted(answers.items())]
     if not all(digests):
         return b""
+    # If all workers agree, use their digest. Engines with different worker counts then share KV.
     return digests[0] if len(set(digests)) == 1 else hashlib.sha256(b"".join(digests)).digest()

@@ -36,7 +36,7 @@ from kvstore.integrations.vllm.plan import LoraName, LoraPlan, LoraReport, Move,
 
 _log = init_logger("vllm.kvstore")
 _FOLDERS_MAX: Final = 4096
-# Two quick writes can give a file the same mtime. Trust an mtime only after seeing it this long.
+# Two quick writes can leave the same mtime, so trust an mtime only once it has been stable for 2 s.
 _SETTLED_NS: Final = 2_000_000_000
 # These fields of vLLM's LoRAConfig determine which parts of the model an adapter changes.
 _SETTINGS: Final = (
@@ -52,8 +52,7 @@ class Load:
     """The hash of a LoRA adapter that was read into memory. `digest` is b"" if it is unknown."""
 
     digest: bytes = b""
-    # Each time this process loads a LoRA adapter, the load gets the next number, starting at 1.
-    # `number` is 0 if kvstore hashed the adapter before vLLM loaded it for the request.
+    # Each adapter load gets a sequence number. It is 0 if vLLM has not loaded the adapter yet.
     number: int = 0
 
 
@@ -136,7 +135,7 @@ def _pieces_of(adapter: Any, config: Any) -> Iterator[Any]:
         for name in ("lora_a", "lora_b"):
             if (tensor := getattr(weights, name)) is None:
                 continue
-            # An unpinned tensor may be memory-mapped from a file that changes later, so copy it.
+            # Copy the tensor, because it may be memory-mapped from a file that could change.
             if not tensor.is_pinned():
                 setattr(weights, name, tensor := tensor.clone())
             yield repr((module, name, weights.scaling, tensor.dtype, tensor.shape)).encode()
@@ -154,7 +153,7 @@ class _Seen:
     """The current version of one LoRA adapter, and the requests that use it."""
 
     load: Load
-    # Adapter loads are numbered. `tickets` maps each request to the load that supplied its digest.
+    # `tickets` maps each request to the adapter's `Load.number` at the time of hashing.
     tickets: dict[int, int] = field(default_factory=dict)
 
 
@@ -206,7 +205,7 @@ class WorkerAdapters:
         self._report.digests.append(
             (ticket, (stages.rank_in_group, get_tp_group().rank_in_group), load.digest)
         )
-        # Each pipeline stage will load the adapter later and may get another version. Do not save.
+        # The pipeline stages could still load different versions of the adapter, so do not save KV.
         if stages.world_size > 1 and not load.number:
             self._report.read_only.append(ticket)
 
@@ -254,13 +253,12 @@ class WorkerAdapters:
     def _observe(self, name: LoraName, load: Load) -> _Seen:
         """Records a LoRA adapter's current digest.
 
-        If the digest has changed, all requests that were given the old digest stop using the store.
-        Even a request that has not started yet must stop, because it could hit the other version's
-        KV in vLLM's prefix cache.
+        If the digest has changed, the adapter's existing requests stop using the store.
         """
         seen = self._seen.setdefault(name, _Seen(load))
         if load.digest != seen.load.digest:
             self._report.changed.append(name)
+            # Even a waiting request could hit KV from the wrong adapter version in vLLM's cache.
             self._report.outdated.extend(seen.tickets)
             for ticket in seen.tickets:
                 del self._answered[ticket]

@@ -17,7 +17,7 @@ from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.versions import read_run
 
 _log = logging.getLogger("vllm.kvstore")
-# A request cannot be scheduled while its prefix lookup is pending, so keep this timeout short.
+# This timeout is short because a request cannot be scheduled until its prefix lookup ends.
 _MATCH_TIMEOUT_S: Final = 0.1
 _OF_PRIVATE_NODE: Final = (
     "dram",
@@ -77,7 +77,7 @@ class Options:
     kv_events: str = "host"
     # Each entry is a pipeline-parallel layout, given as the number of layers in each stage.
     pipeline_splits: tuple[tuple[int, ...], ...] = ()
-    # `sizes_private` is true if "dram" is unset. The engine's own node is then sized automatically.
+    # If true, the user did not set "dram", so the engine's private node is sized automatically.
     sizes_private: bool = False
 
     def connect(self, address: str, spec: kvstore.BlockSpec) -> kvstore.Store:
@@ -170,7 +170,7 @@ def _own_node(node: str) -> str:
 def _can_move_layers(vllm_config: Any) -> bool:
     if vllm_config.speculative_config is not None:
         raise InvalidArgument('"layerwise" does not work with speculative decoding; leave it out')
-    # With microbatches, a layer's save would start before the whole batch has been computed.
+    # With microbatches, a layer would be saved before all of its KV had been computed.
     if vllm_config.parallel_config.use_ubatching:
         raise InvalidArgument('"layerwise" does not work with microbatches; leave it out')
     return True

@@ -30,7 +30,7 @@ class LoraPlan:
     Each request with an adapter is identified by a ticket, which is a number starting at 1.
     """
 
-    # `asked` maps the number of each new request to the LoRA adapter that the workers must hash.
+    # The workers must hash these LoRA adapters. There is one entry for each new request.
     asked: dict[int, Any] = field(default_factory=dict)
     # `used` holds the (vLLM id, name) of each LoRA adapter in this step.
     used: set[tuple[int, LoraName]] = field(default_factory=set)
@@ -48,7 +48,7 @@ class LoraReport:
     # `outdated` lists the requests whose LoRA adapter has changed since it was hashed.
     outdated: list[int] = field(default_factory=list)
     changed: list[LoraName] = field(default_factory=list)
-    # `read_only` requests must not save KV, as their adapter may differ between pipeline stages.
+    # These requests must not save KV, because their adapter may differ between pipeline stages.
     read_only: list[int] = field(default_factory=list)
 
     def __bool__(self) -> bool:
@@ -84,7 +84,7 @@ class Move:
     node: str = ""  # A save prefers the store node at this address.
     # Each request that uses LoRA gets a number, its `lora_ticket`. Other requests have 0.
     lora_ticket: int = 0
-    # These parts of a load were saved by engines with other pipeline-parallel layouts.
+    # `others` loads the blocks that were saved with a different pipeline-parallel layout.
     others: Sequence[SplitLoad] = ()
     tokens: int = 0  # The transfer ends at token position `tokens`, which may be inside a block.
 
@@ -114,7 +114,7 @@ class Plan(KVConnectorMetadata):
     # If true, this is a prefill engine, so the store should keep its blocks for the decode engine.
     hands_over: bool = False
     computes: bool = False
-    # `prepared` lists the pages that vLLM zeroes, copies into or fills with a Mamba checkpoint.
+    # `prepared` lists the pages that vLLM initialises in this step, for example by zeroing them.
     # A second connector could write to any page. In that case `prepared` is None, meaning "all".
     prepared: list[int] | None = None
 
@@ -135,7 +135,7 @@ class Report(KVConnectorWorkerMetadata):
     """The metadata that the workers send to the scheduler after a step."""
 
     workers: list[WorkerGroups]
-    # `saves` holds one (save number, success) pair per worker for every finished save.
+    # When a save finishes, each worker reports a (sequence number, success) pair.
     # A save that was skipped because its LoRA adapter changed reports None, not True or False.
     saves: list[tuple[int, bool | None]]
     lora: LoraReport = field(default_factory=LoraReport)

@@ -33,11 +33,8 @@ class QueuedSteps:
         self._last_computes = False
 
     def add(self, prepared: Collection[int] | None, *, computes: bool) -> None:
-        """Records a new engine step, and the pages that it zeroes or copies into.
-
-        A step that computes no tokens is merged with the next step. vLLM does not wait for such an
-        empty step, so its writes may still be pending when the next one starts.
-        """
+        """Records a new engine step and the pages that it initialises."""
+        # A step with no tokens is merged with the next, because vLLM does not wait for its writes.
         if self._last_computes:
             self._prepared.append(set())
         self._last_computes = computes
@@ -45,7 +42,7 @@ class QueuedSteps:
             self._prepared[-1] = None if prepared is None else known.union(prepared)
 
     def leave_alone(self, pages: Collection[int]) -> bool:
-        """Returns whether `pages` are safe from all engine steps that are queued on the GPU."""
+        """Returns False if a step that is queued on the GPU may still overwrite any of `pages`."""
         return bool(self._prepared) and all(
             each is not None and each.isdisjoint(pages) for each in self._prepared
         )
