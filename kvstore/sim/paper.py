@@ -103,8 +103,9 @@ papers' values as pale bars or dashed lines.
 Each result is checked against an accepted range (its *band*), and gets one of these verdicts:
 
 - REPRODUCED: our value is in the accepted range, and within {NEAR:.0%} of the paper's.
-- DIRECTION ONLY: our value is in the accepted range, but confirms only the paper's trend. Either
-  the two values differ by over {NEAR:.0%}, or the range is open-ended, such as "at least 1".
+- DIRECTION ONLY: our value is in the accepted range, but confirms only the paper's trend. This
+  verdict applies if the range is open-ended (such as "at least 1"), or if we miss the paper's
+  value by over {NEAR:.0%}.
 - FAILED: our value is outside the accepted range.
 - not scored: we tuned the experiment to the paper's value, so a match proves nothing.
 
