@@ -103,8 +103,9 @@ papers' values as pale bars or dashed lines.
 Each result is checked against an accepted range (its *band*), and gets one of these verdicts:
 
 - REPRODUCED: our value is in the accepted range, and within {NEAR:.0%} of the paper's.
-- DIRECTION ONLY: our value is in the accepted range, but confirms only the paper's trend. Either
-  the two values differ by over {NEAR:.0%}, or the range is open-ended, such as "at least 1".
+- DIRECTION ONLY: our value is in the accepted range, but confirms only the paper's trend. This
+  verdict applies if the range is open-ended (such as "at least 1"), or if we miss the paper's
+  value by over {NEAR:.0%}.
 - FAILED: our value is outside the accepted range.
 - not scored: we tuned the experiment to the paper's value, so a match proves nothing.
 
@@ -114,7 +115,7 @@ The "rests on" column says how our setup differs from the papers':
 
 
 def caveats(outcomes: Iterable[Outcome]) -> list[str]:
-    """Returns one line for each way in which these simulations differ from the papers' setup."""
+    """Lists the differences between these simulations and the papers' setup."""
     named = {name for outcome in outcomes for name in outcome.rests_on}
     return [f"{name}: {words}" for name, words in CAVEATS.items() if name in named]
 
