@@ -7,7 +7,11 @@
 set -u
 traces=$(realpath "${1:?name the folder with the traces}") ssd=$(realpath "${2:?name a folder on an SSD}")
 : "${KVSTORE_ENGINES:?}" "${KVSTORE_VLLM_PYTHON:?}"
+# The run gets its own network namespace, so that it can choose Reno without changing the host.
+[ -n "${KVSTORE_BENCH_UNSHARED-}" ] || KVSTORE_BENCH_UNSHARED=1 exec unshare -rn bash "$0" "$@"
 cd "$(dirname "$0")/.." || exit
+python -c 'import sys; sys.path += ["tests/support", "bench"]
+from workloads.compare import set_up_network; set_up_network()' || exit
 python=python
 failed=()
 
