@@ -90,10 +90,10 @@ void Regions::close() {
   hold_back();
   {
     const std::lock_guard lock(mutex_);
-    closed_ = true;  // From here on, no new write of blocks to this disk starts.
+    closed_ = true;  // Stop writing new blocks to this disk.
     const auto writes = [](const Region& region) { return region.state == State::kWriting; };
-    // If writes are still pending, the file stays locked. A hung disk could complete them later,
-    // and overwrite the data of the file's next user.
+    // Keep the data file locked if writes are still in flight. Otherwise another process could take
+    // over the file, and our late writes would corrupt its data.
     if (std::ranges::any_of(regions_, writes)) return;
   }
   if (silent_since() == kNever) file_->unlock();

@@ -33,8 +33,9 @@ std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
   return found;
 }
 
-// Reassigns the blocks of an old disk region after the region size has changed to `to_bytes`. No
-// data moves on disk. `begin` is the old region's byte offset.
+// The size of a disk region has changed to `to_bytes`. This function works out which new region
+// each block in `table` falls into, without moving any data. `begin` is the old region's byte
+// offset.
 void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
                std::map<uint32_t, RegionTable>* cut) {
   for (RegionTable::Line& line : table.lines) {
@@ -54,8 +55,8 @@ void Regions::note_region(uint32_t number) {
   regions_[number].has_spared = false;
   if (table.lines.empty()) return note_absence(number);
   note_change(journal_key('r', number), table.encode(), false);
-  // Erase the region's deletion records ('x'). Otherwise a new block that reuses an old index would
-  // look deleted.
+  // The journal's 'x' entries list the indexes of this region's deleted blocks. Clear them, because
+  // new blocks may reuse those indexes.
   note_change(journal_key('x', number), std::nullopt, false);
   journal_metadata(number, table);
 }
@@ -169,8 +170,8 @@ void Regions::journaled(uint64_t number) {
     const std::lock_guard lock(mutex_);
     going = going_ > journaled_;
   }
-  // An outdated journal would bring deleted blocks back. Save the latest transaction number in the
-  // data file, so that a restart can reject such a journal.
+  // Save the journal's transaction number in the data file. After a restart, the node uses that
+  // number to detect an outdated journal, which would bring deleted blocks back.
   const int error = going ? file_->write_number(number) : 0;
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("the journal's transaction number cannot be written", error);
@@ -218,8 +219,8 @@ uint64_t Regions::begin_restore(const JournalTable& head) {
   const std::lock_guard lock(mutex_);
   count_from(journal_number(head, "number"));
   if (cut.differs) {
-    // The last run divided the disk into regions differently, so the journal's per-region entries
-    // no longer fit. Delete them. The same transaction will write their replacements.
+    // The disk is now divided into regions differently than before the restart. Delete the journal
+    // entries of the old regions. New entries follow in the same transaction.
     for (const char* letter : {"r", "x", "u"}) note_change(letter, std::nullopt, true);
   }
   if (cut.differs || header.num_regions != regions_.size())

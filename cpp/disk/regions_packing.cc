@@ -1,12 +1,12 @@
 // This file compacts ("packs") a disk region whose free space is too fragmented for a large block.
 // Blocks move on disk only during compaction.
 //
-// Compaction runs after the usual eviction. It reads the region's surviving blocks into one buffer,
-// which serves reads meanwhile. It then writes the buffer to the start of the region, and saves the
-// new offsets in the journal.
+// Compaction copies a disk region's live blocks into a buffer, and writes them back without gaps.
+// During the write, clients read those blocks from the buffer. Finally, the new offsets are saved
+// in the journal.
 //
-// It is safe to delete a block while compaction moves it. The journal records a deletion by block
-// number, and compaction changes only the block's byte offset.
+// It is safe to delete a block while compaction moves it. The journal identifies a deleted block by
+// its index, which the move does not change.
 //
 // A crash during compaction is safe: any overwritten block fails its checksum and becomes a cache
 // miss.

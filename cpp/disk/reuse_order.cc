@@ -11,7 +11,7 @@ using Fate = DiskPlace::Fate;
 
 // A disk region is worth writing to again once 1/8 of it is free or marked for eviction.
 constexpr uint64_t kFairGapShare = 8;
-// One choose() call normally stops after it has marked 2 * region_bytes_ bytes for eviction.
+// One call to choose() normally marks at most two disk regions' worth of blocks for eviction.
 constexpr uint64_t kVictimRegions = 2;
 constexpr unsigned kRegionsTried = 16;
 
@@ -21,9 +21,8 @@ Stamp heap_stamp(const DiskPlace& place) { return place.used != 0 ? place.used :
 
 }  // namespace
 
-// NextVictims yields SSD blocks in eviction order, which is LRU by default. Under the adaptive
-// policy, blocks past their maximum age come first, and blocks marked evict-first come next. DRAM
-// uses the same order (eviction/victims.h).
+// This class yields SSD blocks in eviction order, which is LRU by default. Under the adaptive
+// policy, it follows the same rules as eviction from DRAM (eviction/planned_order.h).
 class ReuseOrder::NextVictims {
  public:
   NextVictims(ReuseOrder& order, const std::optional<PlanTerms>& plan, const Spaces* only)
@@ -96,8 +95,8 @@ void ReuseOrder::add(Block block) {
     sift(at->second, at->second.size() - 1, {heap_stamp(place), block});
     place.fate = Fate::kRetained;
   } catch (const std::bad_alloc&) {
-    // Adding the block to the LRU heap ran out of memory. Mark it for eviction now, because a block
-    // outside the heap would never be chosen.
+    // We are out of memory, so the block cannot join the LRU heap. Mark it for eviction now, or it
+    // would stay on the disk forever.
     place.fate = Fate::kVictim;
     add_reclaimable(block.region, place.disk_bytes());
   }
@@ -202,8 +201,8 @@ std::optional<uint32_t> ReuseOrder::region_with_victims_over_quota(const Request
   return std::nullopt;
 }
 
-// Makes room in a disk region by marking over-quota tenants' blocks for eviction. Returns the
-// region.
+// Marks the blocks of over-quota tenants for eviction, until some disk region has enough room.
+// Returns that region.
 std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
   NextVictims victims(*this, request.plan, &request.over_quota);
   for (uint64_t bytes = 0; !victims.empty() && bytes < kVictimRegions * region_bytes_;) {
@@ -220,8 +219,8 @@ std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
   return std::nullopt;
 }
 
-// Marks blocks for eviction until enough space is reclaimable. Blocks that the adaptive policy
-// wants to retain are marked only as a last resort.
+// Chooses enough blocks for eviction to make room for new ones. If possible, it spares the blocks
+// that the adaptive policy wants to keep.
 void ReuseOrder::choose_victims(const Request& request) {
   const uint64_t target =
       std::max(regions_.size() * region_bytes_ / kReclaimableShare, region_bytes_);
@@ -254,8 +253,8 @@ void ReuseOrder::force_gap(uint32_t region, uint64_t bytes) {
   }
   std::ranges::sort(retained, {}, [&](uint32_t position) { return places[position].offset; });
   std::span<const uint32_t> fewest = retained;
-  // Slide a window of `bytes` bytes over the disk region, and find where it overlaps the fewest
-  // blocks. `begin` is the start of the window.
+  // Slide a window of the requested size over the disk region, and find where it overlaps the
+  // fewest blocks. `begin` is the start of the window.
   uint64_t begin = 0;
   for (size_t first = 0, end = 0; begin + bytes <= region_bytes_; ++first) {
     while (end < retained.size() && places[retained[end]].offset < begin + bytes) ++end;

@@ -1,17 +1,18 @@
 // A disk is divided into equal pieces, called regions. ReuseOrder chooses which blocks to evict,
 // and which region receives new blocks next. The caller does the eviction.
 //
-// Victims are chosen individually, because a disk region mixes active and finished conversations.
-// Evicting a whole region would break the prefixes of the active ones.
+// One disk region holds blocks of both active and finished conversations. Evicting the whole region
+// would hurt the active ones, so blocks are evicted individually.
 //
-// The eviction policy is the same as in DRAM, but it marks its victims in advance. It keeps 1/16 of
-// the disk either free or marked. A marked block stays readable, and an access removes the mark.
+// Blocks on disk are marked for eviction in advance, by the same policy as in DRAM. A marked block
+// stays readable, and reading it removes the mark.
 //
 // New blocks go to the disk region where the most space is free or marked for eviction. Only that
 // region's marked blocks are evicted.
 //
-// Choosing the next region to write is cheap even on a large disk. It examines the blocks of only a
-// few regions, and its time is logarithmic in the disk's size.
+// choose() is fast even on a large disk. It examines only a few disk regions, and takes logarithmic
+// time.
+//
 // Threads: callers must hold the disk's mutex (regions.h).
 #pragma once
 
@@ -36,7 +37,7 @@ class ReuseOrder {
     uint32_t region = 0, position = 0;
   };
   void add(Block block);
-  // Updates the block's last-access time and eviction hint, and cancels any pending eviction.
+  // Cancels any pending eviction of the block, and updates its last-access time and EvictionClass.
   void retain(Block block, Stamp used, EvictionClass eviction_class);
   void erase(Block block);
   // Allows choose() to pick this disk region for new blocks. `reclaimable_bytes` is the space in
@@ -53,12 +54,13 @@ class ReuseOrder {
     // `last_generation` is a logical clock, which ticks whenever a disk region is opened for
     // writing.
     uint64_t last_generation = 0;
-    // Quota enforcement skips any block that was accessed since this time, because a get may still
-    // need it.
+    // A block that was accessed since this time may still be in use by a reader. Such a block is
+    // not evicted to enforce a quota.
     Stamp in_use_since = UINT64_MAX;
   };
   std::optional<uint32_t> choose(const Request& request);
-  // Returns whether a block of this size will fit into the region after its pending evictions.
+  // Returns whether a disk region has room for a block of this size. Blocks that are marked for
+  // eviction count as free space.
   bool has_gap(uint32_t region, uint64_t bytes) const;
   // Makes room for `bytes` contiguous bytes in a disk region. It marks as few blocks as possible
   // for eviction.
@@ -105,7 +107,8 @@ class ReuseOrder {
   std::vector<DiskRegion>& regions_;
   const uint64_t region_bytes_;
   std::map<HeapKey, Heap> heaps_;  // An LRU heap is erased when its last block leaves.
-  // This set holds the (namespace, region) pairs that may have blocks marked for eviction.
+  // For each namespace, this set lists the disk regions where its blocks were marked for eviction.
+  // An entry can be out of date.
   std::set<std::pair<const std::string*, uint32_t>> with_victims_;
   // `ranks_` always has one element per disk region. An update reinserts the existing element, so
   // it never allocates memory.

@@ -22,8 +22,8 @@ void EvictionOrder::insert(const LockedStripe& stripe, uint32_t id, Stamp stamp,
 void EvictionOrder::touch(const LockedStripe& stripe, uint32_t id, Stamp stamp, bool used) {
   stripe->entry(id).flags |= Entry::kUsedAgain;
   if (stripe->entry(id).has(Entry::kParked)) {
-    // A leased or pinned block can be off its eviction list. Put it back to record this access, or
-    // it would be evicted before the rest of its prompt.
+    // This block was taken off its eviction list while it was leased or pinned. Put it back with
+    // the new access time, so that it does not look older than the rest of its prompt.
     unpark(stripe, id, stamp, used);
   } else {
     policies_[stripe].touch(id, stripe->entry(id).size_class, stamp, used);
@@ -116,8 +116,8 @@ EvictionOrder::Victim EvictionOrder::first_of(SizeClass size_class, Stamp limit)
   for (unsigned i = 0; i < num_lists_ && (best.stamp >= limit || rule_.planned); ++i) {
     const Victim next = oldest_in(size_class, (first + i) % num_lists_);
     if (next.stamp >= best.stamp) continue;
-    // Spare the blocks that a decode engine has yet to read. They lose this protection when they
-    // make up over half of their size class.
+    // Avoid evicting blocks that a decode engine still has to read. This rule applies only while
+    // such blocks fill at most half of their size class.
     const bool spared = rule_.planned && next.list == kAwaited && best.stamp < limit &&
                         next.stamp >= awaited_since() &&
                         2 * num_awaited_[size_class] <= num_of_class_[size_class];

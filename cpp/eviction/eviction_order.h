@@ -16,11 +16,12 @@ class EvictionOrder {
  public:
   EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock);
 
-  // The adaptive policy has three eviction lists. A block starts on kUnclassified, and moves to
-  // kClassified when the policy decides to keep it. kAwaited holds prefilled blocks that a decode
-  // engine has yet to read (planned_order.h).
+  // The adaptive policy has three eviction lists. kUnclassified holds new blocks. kClassified holds
+  // blocks that the policy wants to keep. kAwaited holds blocks that are waiting for a decode
+  // engine to read them.
   static constexpr unsigned kUnclassified = 0, kClassified = 1, kAwaited = 2;
-  // Returns the time one minute ago. A prefilled block is kept that long for its decode engine.
+  // A prefilled block waits up to a minute for a decode engine to read it. Returns the cutoff for
+  // that wait, which is the current time minus one minute.
   Stamp awaited_since() const;
 
   // ---- called by BlockTable
@@ -50,16 +51,16 @@ class EvictionOrder {
   bool has_blocks(SizeClass size_class) const {
     return num_of_class_[size_class].load(std::memory_order_relaxed) > 0;
   }
-  // `victim` was chosen without a lock, so this function checks it again under the lock. Returns
-  // the block's id if it can still be evicted, and kNotHere otherwise.
+  // Checks that `victim`, which was chosen without a lock, can still be evicted. Returns its block
+  // id if so, and kNotHere otherwise.
   uint32_t confirm(const LockedStripe& stripe, SizeClass size_class, const Victim& victim);
   Stamp oldest_stamp(std::optional<SizeClass> except = std::nullopt) const;
   struct FrameUse {
     // `busy` is the number of leased or pinned blocks in this 2 MiB of memory. Blocks of
     // kLargeClass are not counted.
     std::atomic<uint32_t> busy{0};
-    // `youngest` is the last time that any block in this 2 MiB of memory was accessed. That block
-    // may be gone by now.
+    // `youngest` is the time of the latest access to this 2 MiB of memory. Removing a block does
+    // not change it.
     std::atomic<Stamp> youngest{0};
     // `size_class` is the size class of the last block added or accessed in this 2 MiB of memory.
     std::atomic<SizeClass> size_class;
@@ -86,8 +87,8 @@ class EvictionOrder {
   // `oldest_` holds the access time of the oldest block on each eviction list. Writers must hold
   // the lock that guards the list. Readers need no lock.
   const std::unique_ptr<std::atomic<Stamp>[]> oldest_;
-  // Each bitmask has one bit per partition of the block table. The bit is clear if the partition's
-  // eviction list is empty, so that searches can skip it.
+  // These bitmasks have one bit per eviction list. A bit is set if its list has blocks, so a search
+  // can skip the empty lists.
   std::vector<std::atomic<uint64_t>> occupied_;
   static_assert(kStripes <= 64);
   alignas(64) std::atomic<int64_t> num_of_class_[kNumClasses + 1] = {};

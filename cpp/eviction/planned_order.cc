@@ -4,8 +4,8 @@
 namespace kvstore {
 namespace {
 
-// Inserting an old block into a sorted eviction list is slow. So a block older than 250 ms is
-// inserted as if it had just been accessed.
+// Inserting an old block into a sorted eviction list is slow. To avoid that cost, a block older
+// than 250 ms gets the current time as its last-access time.
 constexpr uint64_t kRecent = 250'000;
 
 }  // namespace
@@ -72,8 +72,8 @@ void PlannedOrder::set_evict_first(const LockedStripe& stripe, uint32_t id, bool
   evict_first_bytes_.fetch_add(evict_first ? bytes : -bytes, std::memory_order_relaxed);
 }
 
-// Removes a block from the evict-first queue. A tenant with a quota has its own queue, and all
-// other tenants share one. Quotas can change at any time, so look in both queues.
+// Removes a block from the "evict first" queues. A tenant uses its own queue while it has a quota,
+// and a shared queue otherwise. The quota may have changed, so check both queues.
 void PlannedOrder::dequeue(const LockedStripe& stripe, uint32_t id) {
   const std::lock_guard lock(mutex_);
   for (const Tenant* const tenant :
@@ -99,8 +99,8 @@ void PlannedOrder::protect_prefix(const LockedStripe& stripe, uint32_t id) {
     protect(stripe, id);
 }
 
-// A put's blocks are protected from eviction for a short time. That time should count from the
-// commit rather than from the start of the put, so restart it here.
+// New blocks are protected from eviction for a short time. This function restarts that time when
+// their put commits.
 void PlannedOrder::end_put(KeySpan chain, size_t num_prefix, const Namespace& space,
                            uint64_t bytes) {
   const std::lock_guard one_at_a_time(ending_put_);
@@ -137,14 +137,14 @@ void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
   }
 }
 
-// A put briefly suspends a block's "evict first" hint. Call this when the suspension begins or
-// ends, to update the eviction queue.
+// A new block is kept out of the "evict first" queue for a short grace period. This function
+// updates the queue when that period begins or ends.
 void PlannedOrder::reclassify(const LockedStripe& stripe, uint32_t id) {
   set_evict_first(stripe, id, false);
   try {
     set_evict_first(stripe, id, true);
   } catch (const std::bad_alloc&) {
-    // There is no memory to queue the block for early eviction. It will still be evicted by age.
+    // Ignoring the error is safe: the block merely loses its "evict first" hint.
     return;
   }
 }

@@ -2,24 +2,24 @@
 // applies these hints to the blocks in DRAM. The leading master computes the hints (policy/plan.h),
 // and a standalone node computes its own.
 //
-// A block without an eviction hint stays for as long as LRU would have kept it. After that it is
-// called *overdue*. Overdue blocks are evicted before all others.
+// A block without an eviction hint is *overdue* if plain LRU would already have evicted it.
 //
-// A block with the "retain" hint stays for as long as the adaptive policy tracks it, however old
-// the block gets.
+// A block with the "retain" hint is kept longer than under LRU. It becomes overdue for eviction
+// only when the adaptive policy stops tracking it.
 //
-// When space is needed, the node evicts blocks past their maximum age, and then those with the
-// "evict first" hint. Reading a block cancels that hint.
+// When the node needs space, it starts with the blocks that are overdue for eviction. It then takes
+// the blocks with the "evict first" hint. Reading a block cancels that hint.
 //
-// A client must be able to read what it has just put. So for a short grace period after a put, the
-// block's "evict first" hint has no effect (policy/grace.h).
+// A client must be able to read a block that it has just stored. The "evict first" hint therefore
+// takes effect only after a short grace period (policy/grace.h).
 //
 // A block that a prefill engine stores for a decode engine is called *awaited*. It is protected
 // from eviction for up to a minute. Its first read ends the protection.
 //
-// Only the adaptive policy uses PlannedOrder. When its eviction hints expire or are switched off,
-// the node falls back to LRU (EvictionOrder).
-// Threads: any. mutex_ may be taken while a stripe is locked.
+// Only the adaptive policy uses this class. If the policy's eviction hints expire or are switched
+// off, the node falls back to LRU (EvictionOrder).
+//
+// The class is thread-safe. Lock order: first a block table lock, then mutex_.
 #pragma once
 
 #include "eviction/quotas.h"
@@ -29,7 +29,7 @@
 
 namespace kvstore {
 
-// Some blocks ignore the adaptive policy's eviction hints. A block's Exemption says why.
+// This enum says why a block is exempt from the adaptive eviction policy.
 enum class Exemption : uint8_t {
   kNone,
   kUnchained,  // The block is treated as a standalone object, not as part of a prompt.
@@ -56,10 +56,10 @@ class PlannedOrder {
   void exempt(const LockedStripe& stripe, uint32_t id, Exemption exemption);
   void erase(const LockedStripe& stripe, uint32_t id);
   void read(const LockedStripe& stripe, uint32_t id);
-  // Briefly suspends the "evict first" hint of a block that was just put (policy/grace.h).
+  // Protects a newly stored block from early eviction for a short time (policy/grace.h).
   void protect(const LockedStripe& stripe, uint32_t id);
-  // Returns whether the block starts within the first prefix_bytes_max_ bytes of its prompt. A put
-  // protects only that much of the prefix from eviction.
+  // When a client extends a prompt, the start of the prompt is briefly protected from eviction.
+  // Returns whether this block is in the protected part.
   bool shares_grace(Stamp stamp, uint64_t length) const {
     return static_cast<uint16_t>(~stamp) * length < prefix_bytes_max_;
   }
@@ -78,20 +78,21 @@ class PlannedOrder {
   PlanTerms renew(const wire::EvictionPlan& plan, Nanos now);
 
   // ---- eviction hints
-  // Gives a block an eviction hint: "retain" if `retain` is true, and "evict first" otherwise.
-  // Retaining a block may also advance its last-access time to `now`.
+  // Marks a block as either "retain" or "evict first". When an old block is retained, its
+  // last-access time is reset to `now`.
   void classify(const LockedStripe& stripe, uint32_t id, bool retain, Stamp now);
   EvictionClass eviction_class(const LockedStripe& stripe, uint32_t id) const;
-  // Returns whether the adaptive policy's eviction hints are in effect. On a standalone node, even
-  // expired hints apply, because the next request will renew them.
+  // Returns whether this node follows the adaptive policy's eviction hints. A standalone node
+  // renews its own hints on the next request, so their expiry time is not checked there.
   bool is_followed(Nanos now) const { return is_active(clock_.timed() ? BatchClock::at(now) : 0); }
   int64_t gain_ppm() const { return gain_ppm_.load(std::memory_order_relaxed); }
 
   // ---- victim selection
   bool is_active(uint64_t batch) const { return batch < until_.load(std::memory_order_relaxed); }
-  // Returns whether the eviction plan is active and would choose a different victim than LRU.
+  // Returns true if the adaptive policy is active and disagrees with LRU on what to evict next.
   bool decides() const;
-  // Returns the last-access time of the oldest block that is past its maximum age, or kNoStamp.
+  // Finds the oldest block that is overdue for eviction, and returns its last-access time. Returns
+  // kNoStamp if there is none.
   Stamp oldest_overdue() const { return overdue().victim.stamp; }
   Stamp horizon() const { return overdue_before_[kUnclassified].load(std::memory_order_relaxed); }
   uint64_t evict_first_bytes() const { return evict_first_bytes_.load(std::memory_order_relaxed); }
@@ -100,8 +101,8 @@ class PlannedOrder {
   bool spares(const LockedStripe& stripe, uint32_t id) const;
   // Returns the oldest block that is past its maximum age. Leased and pinned blocks are skipped.
   std::optional<LockedEntry> first_overdue();
-  // Returns the tenant's next block marked evict-first. Leased and pinned blocks are skipped. A
-  // null `tenant` means any tenant.
+  // Returns the next block in the tenant's "evict first" queue, skipping leased and pinned blocks.
+  // If `tenant` is null, all queues are searched.
   std::optional<LockedEntry> next_to_evict_first(const Tenant* tenant);
   std::string audit() const;
 
@@ -115,13 +116,13 @@ class PlannedOrder {
     Exemption exemption : 2 = Exemption::kNone;
     bool evict_first : 1 = false;
     bool deferred : 1 = false;
-    // grace_ lists the ids of recently put blocks. This flag is set while the id is on that list,
-    // even if the id now belongs to another block.
+    // `in_grace` is true while grace_ holds this block id. It stays true when the id is reused for
+    // another block.
     bool in_grace : 1 = false;
-    // Identifies the put that protects this block from eviction. Only the low bits of the put's
-    // sequence number are stored.
+    // Each put request briefly protects its blocks from eviction. This field holds the low bits of
+    // that request's sequence number.
     uint32_t put : kPutBits = 0;
-    uint32_t place = 0;  // Gives the block's position in the evict-first queue.
+    uint32_t place = 0;  // `place` is the block's position in the "evict first" queue.
   };
   struct Overdue {
     SizeClass size_class = 0;
@@ -143,19 +144,20 @@ class PlannedOrder {
   // marks_[stripe][id] is the eviction state of one block.
   PerStripe<std::vector<Mark>> marks_;
   std::atomic<uint64_t> until_{0};  // The eviction hints expire at this BatchClock time.
-  // Blocks last accessed before these times are too old, and are evicted first. Element 1 applies
-  // to blocks that the adaptive policy chose to keep, and element 0 to the rest.
+  // This array holds a cutoff time for ordinary blocks, and one for blocks marked "retain". A block
+  // that is older than its cutoff is overdue for eviction.
   std::array<std::atomic<Stamp>, 2> overdue_before_{};
   std::atomic<uint64_t> evict_first_bytes_{0};
   std::atomic<int64_t> gain_ppm_{0};
   std::mutex mutex_;  // Guards evict_first_, last_place_ and grace_.
-  // Queues each tenant's evict-first blocks in the order in which they were marked. All tenants
-  // without a quota share the queue under nullptr.
+  // Blocks marked "evict first" wait in these FIFO queues. Each tenant with a quota has its own
+  // queue. The other tenants share one, whose key is nullptr.
   std::map<const Tenant*, std::set<std::pair<uint32_t, EntryRef>>> evict_first_;
   uint32_t last_place_ = 0;
   Grace grace_;
   std::atomic<uint64_t> next_put_{grace_.next()};
-  std::mutex ending_put_;  // Serialises end_put(), and must be taken before any stripe's lock.
+  // This mutex lets only one end_put() run at a time. Take it before any block table lock.
+  std::mutex ending_put_;
 };
 
 }  // namespace kvstore

@@ -9,20 +9,20 @@ wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const w
   const wire::Group& first = groups.front();
   std::vector<BlockKey> own = keys_of_group(chain, first, {rank, first.sizes.front()});
   if (groups.size() == 1 || own.empty()) return {std::move(own)};
-  // `end` is the prompt's length in keys, rounded down to whole blocks of the first KV cache group.
+  // `end` is the position in `chain` where the first KV cache group's last full block ends.
   const size_t end = own.size() * first.step;
   std::vector<std::pair<size_t, BlockKey>> by_end;
   for (size_t i = 0; i + 1 < own.size(); ++i) by_end.emplace_back((i + 1) * first.step, own[i]);
   for (const wire::Group& group : groups.subspan(1)) {
     size_t block = group.window == 0 ? 0 : (end - std::min<size_t>(end, group.window)) / group.step;
-    // Sliding-window blocks are useless after the next turn of a conversation. Place them near the
-    // end of the list, where eviction starts.
+    // Sliding-window blocks are useless after the next turn of a conversation. A prompt is evicted
+    // from its end, so sort these blocks towards the end.
     for (const BlockKey& key :
          keys_of_group(chain, group, {0, group.sizes.front()}, block, end / group.step))
       by_end.emplace_back(group.window == 0 ? ++block * group.step : end + 1, key);
   }
   std::ranges::stable_sort(by_end, {}, &std::pair<size_t, BlockKey>::first);
-  // End the list with the last block of the first KV cache group, which engines always save.
+  // Engines always save the last block of the first KV cache group. Make it the prompt's final key.
   std::vector<BlockKey> all(by_end.size() + 1, own.back());
   std::ranges::transform(by_end, all.begin(), &std::pair<size_t, BlockKey>::second);
   const auto has_window = [](const wire::Group& group) { return group.window > 0; };

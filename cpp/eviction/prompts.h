@@ -13,7 +13,7 @@
 
 namespace kvstore {
 
-// Merges the keys of all KV cache groups, because the adaptive policy expects one list per prompt.
+// Merges a prompt's keys from all KV cache groups into one list, for the adaptive eviction policy.
 // REQUIRES: fits_message(chain, groups).
 wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const wire::Group> groups,
                               uint16_t rank);
@@ -24,13 +24,13 @@ inline BlockKey shard_of(const BlockKey& key, size_t rank) {
 }
 inline size_t work_for(const BlockKey& key) { return (num_shards(key) + 7) / 8; }
 
-// Estimates how many blocks fit into `free_bytes`. An empty node does not know the block size yet,
-// and returns a large number.
+// Estimates how many blocks fit into `free_bytes`. Returns a large number if the block size is
+// still unknown.
 inline uint64_t free_blocks(uint64_t free_bytes, uint64_t mean_block_bytes) {
   return mean_block_bytes == 0 ? kBatchBlocksMax : free_bytes / mean_block_bytes;
 }
-// Builds the message that tells nodes whether the adaptive policy is active, and how old blocks may
-// get. The message has no hints for individual blocks yet.
+// Builds a message that tells nodes whether adaptive eviction is active, and how long they should
+// keep unused blocks.
 wire::EvictionPlan terms_of(const Plan& plan, Nanos now);
 
 class Prompts {
@@ -39,8 +39,8 @@ class Prompts {
   void add(wire::Prompt prompt, Nanos now);
   size_t num_keys() const { return num_keys_.load(std::memory_order_relaxed); }
   std::vector<wire::Prompt> take_all();
-  // Passes queued prompts to the eviction plan, oldest first. Stops once their total cost, as
-  // estimated by work_for(), reaches `work_max`.
+  // Passes queued prompts to `plan`, oldest first. `work_max` limits the work done in one call, in
+  // the units of work_for().
   void feed(Plan& plan, size_t work_max,
             const std::function<Plan::Tenant(const std::string&)>& tenant);
 

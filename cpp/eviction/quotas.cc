@@ -6,12 +6,12 @@ namespace {
 constexpr double kFillMin = 7.0 / 8;
 // kLittle is the margin for checks such as "the tenant has nearly reached its quota".
 constexpr double kLittle = 1.0 / 16;
-// A tenant still counts as over quota for 50 ms after its usage drops, so that brief dips are
-// ignored.
+// A tenant still counts as over quota for 50 ms after its usage drops. The value is in BatchClock
+// ticks, which are microseconds.
 constexpr uint64_t kBeyondBatches = 50'000;
 constexpr double kRounding = 1e-9;  // This tolerance lets a tenant use exactly 100% of its quota.
-// An over-quota tenant's memory is advertised as available only if it is at least 1/8 of the node's
-// DRAM. In a smaller space, new blocks would soon evict each other.
+// A node reports an over-quota tenant's memory as room for new blocks. Amounts below 1/8 of the
+// node's DRAM are ignored, because new blocks would soon evict each other in so little room.
 constexpr uint64_t kExcessShare = 8;
 
 uint64_t counted(int64_t count) { return static_cast<uint64_t>(std::max<int64_t>(0, count)); }
@@ -67,8 +67,8 @@ std::vector<wire::NamespaceUsage> Quotas::usage() {
     if (Tenant* const tenant = space->tenant.load())
       on_ssd[tenant] += static_cast<int64_t>(use.ssd);
   }
-  // A block may reach the SSD before the node knows its tenant, and then goes uncounted. So reset
-  // each tenant's SSD usage to the total of its namespaces.
+  // Recompute each tenant's SSD usage. The running total misses any block that was written before
+  // its tenant was known.
   for (const auto& [tenant, bytes] : on_ssd) tenant->ssd.add(bytes - tenant->ssd.bytes());
   return all;
 }
@@ -84,8 +84,8 @@ void Quotas::set(std::span<const wire::Quota> quotas, const UsageByTenant& repor
     const wire::Use here = at == reported.end() ? wire::Use{} : at->second;
     tenant.dram.set_quota(quota.most.dram, quota.used.dram, here.dram, scale);
     tenant.ssd.set_quota(quota.most.ssd, quota.used.ssd, here.ssd, scale);
-    // Do not extrapolate this node's new pins to the whole cluster. An overestimate would refuse
-    // pins that are within the quota.
+    // Use a scale of 1 for pinned bytes. A larger scale could overestimate the tenant's usage, and
+    // the node would then refuse valid pin requests.
     tenant.pinned.set_quota(quota.most.pinned, quota.used.pinned, here.pinned, 1);
   };
   std::vector<Tenant*> now;
@@ -117,7 +117,7 @@ void Quotas::add(const LockedStripe& stripe, uint32_t id, const Namespace& space
   try {
     if (owners_[stripe].size() <= id) owners_[stripe].resize(stripe->replicas.size());
   } catch (const std::bad_alloc&) {
-    return;  // If the allocation fails, the block is not charged to any tenant.
+    return;  // We are out of memory, so leave this block out of its tenant's usage.
   }
   owners_[stripe][id].tenant = tenant;
   tenant->dram.add(length);
@@ -140,8 +140,8 @@ void Quotas::list(const LockedStripe& stripe, uint32_t id) {
     tenant.by_age_.emplace(order_.stamp_of(stripe, id), stripe->ref(id));
     owners_[stripe][id].listed = order_.stamp_of(stripe, id);
   } catch (const std::bad_alloc&) {
-    // There is no memory to add the block to its tenant's LRU set. Node-wide eviction still finds
-    // the block.
+    // Ignoring the error is safe: the block is missing from its tenant's LRU set, but ordinary
+    // eviction can still remove it.
     return;
   }
 }
@@ -175,8 +175,8 @@ double Quotas::fill() const {
   return static_cast<double>(counted(payload_bytes_)) / static_cast<double>(pool_bytes_);
 }
 
-// Returns the fraction of a quota at which enforcement starts, such as 0.9. Padding and free slots
-// waste some DRAM, so a node could fill up before any tenant reaches 100%.
+// Padding and free slots waste some DRAM, so a node can fill up before any tenant reaches its
+// quota. Quotas are therefore enforced early, for example at 90%. Returns that fraction.
 double Quotas::share_max() const { return std::max(fill(), kFillMin); }
 
 std::vector<Tenant*> Quotas::over_quota() const {
@@ -196,8 +196,8 @@ std::vector<Tenant*> Quotas::over_quota() const {
   return sorted;
 }
 
-// Returns true if the tenant should write to another node. That is the case when tenants with
-// quotas fill this node but not the cluster, and none of them is over quota.
+// Returns true if the tenant should write to another node. In that case this node is full of blocks
+// that quotas protect, while other nodes still have room.
 bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
   std::unique_lock lock(mutex_);
   int64_t here = 0;
@@ -210,8 +210,8 @@ bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
          over_quota().empty();
 }
 
-// A tenant must not evict other tenants' blocks if it is over quota, or if other nodes have more
-// room for it.
+// A tenant may normally evict other tenants' blocks. It loses that right when it exceeds its quota,
+// or when it should use an emptier node instead.
 Quotas::MayEvict Quotas::may_evict(Tenant& tenant, uint64_t batch) const {
   if (tenant.dram.share() >= share_max()) tenant.beyond_until.store(batch + kBeyondBatches);
   if (batch < tenant.beyond_until.load()) return MayEvict::kOwnBlocks;

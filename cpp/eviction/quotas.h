@@ -1,6 +1,6 @@
-// Quotas tracks each tenant's usage on this node, and estimates how close the tenant is to its
-// cluster-wide quota. It decides whose blocks to evict and which pins to refuse, but evicts nothing
-// itself.
+// The Quotas class tracks each tenant's usage on this node, and estimates how close the tenant is
+// to its cluster-wide quota. It decides whose blocks to evict and which pins to refuse, but evicts
+// nothing itself.
 //
 // The master's usage totals lag by about 100 ms, so a fast writer could overshoot its quota. To
 // compensate, each node assumes that the others fill as fast as it does. With 4 equal nodes, 1 GB
@@ -21,15 +21,16 @@ class Account {
  public:
   int64_t bytes() const { return bytes_.load(std::memory_order_relaxed); }
   void add(int64_t bytes) { bytes_.fetch_add(bytes, std::memory_order_relaxed); }
-  // Estimates the fraction of its cluster-wide quota that the tenant uses, or 0 without a quota.
+  // Estimates the tenant's cluster-wide usage as a fraction of its quota. Returns 0 if the tenant
+  // has no quota.
   double share() const {
     return base_.load(std::memory_order_relaxed) +
            per_byte_.load(std::memory_order_relaxed) * static_cast<double>(bytes());
   }
   bool has_quota() const { return per_byte_.load(std::memory_order_relaxed) > 0; }
-  // Sets the cluster-wide quota to `most` bytes. `used` and `here` are the last reported usage of
-  // the cluster and of this node. The cluster's current usage is then estimated as
-  // used + scale * (bytes() - here).
+  // Sets the tenant's cluster-wide quota to `most` bytes. At the last report, the tenant had `used`
+  // bytes in the cluster and `here` bytes on this node. Any later growth on this node is multiplied
+  // by `scale`, to estimate the growth on all nodes.
   void set_quota(uint64_t most, uint64_t used, uint64_t here, double scale);
 
  private:
@@ -42,11 +43,11 @@ class Tenant {
   explicit Tenant(std::string its_name) : name(std::move(its_name)) {}
   const std::string name;
   Account dram, ssd, pinned;
-  // A disk has up to 16 write streams, which keep tenants' blocks apart. Each tenant with an SSD
-  // quota gets its own stream if there are enough. All other tenants use stream 0.
+  // A disk has up to 16 write streams, so that tenants' blocks can be stored separately.
+  // `ssd_stream` selects this tenant's stream. It is 0 if the tenant has no SSD quota.
   std::atomic<uint32_t> ssd_stream{0};
-  // The tenant counts as over quota until this BatchClock time, even if its usage dips. Usage dips
-  // briefly whenever a put has evicted old blocks but not yet committed the new ones.
+  // A tenant's usage dips briefly while a put replaces old blocks with new ones. To ignore such
+  // dips, we treat the tenant as over quota until this BatchClock time.
   std::atomic<uint64_t> beyond_until{0};
 
  private:
@@ -82,8 +83,9 @@ class Quotas {
   void remove(const LockedStripe& stripe, uint32_t id);
   // Adds the block to its tenant's eviction candidates, unless it is already among them.
   void list(const LockedStripe& stripe, uint32_t id);
-  // Charges a pin to the block's tenant, or returns false if that would exceed a limit. Set `moved`
-  // when migrating or restoring an existing pin, to skip the cluster-wide quota check.
+  // Adds the block to its tenant's pinned bytes. Returns false if that would exceed a limit.
+  // `moved` means that an existing pin is being migrated or restored. Such a pin may exceed the
+  // cluster-wide quota.
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
   void count_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, int change);
   uint64_t num_pinned() const { return num_pinned_.load(std::memory_order_relaxed); }
@@ -97,12 +99,13 @@ class Quotas {
   MayEvict may_evict(Tenant& tenant, uint64_t batch) const;
   // Returns the tenant's oldest evictable block, if its last access was before `limit`.
   std::optional<LockedEntry> oldest(Tenant& tenant, Stamp limit);
-  // Returns the unpinned bytes of over-quota tenants, for NodeLoad::excess_bytes. A tenant with
-  // less than 1/8 of the node's DRAM is left out.
+  // Estimates how much DRAM the node could take back from over-quota tenants.
   uint64_t excess_bytes() const;
-  // Returns the last-access time of the next block to evict from an over-quota tenant, or kNoStamp.
+  // Returns the last-access time of an over-quota tenant's oldest block. Returns kNoStamp if there
+  // is none.
   Stamp oldest_in_excess() const;
-  // Returns whether any of this node's large tenants is near or over its quota.
+  // Returns whether any tenant is near or over its DRAM quota. Tenants with little data on this
+  // node are ignored.
   bool binds() const;
   Tenant& tenant_of(const LockedStripe& stripe, uint32_t id);
 
@@ -124,8 +127,8 @@ class Quotas {
   const EvictionOrder& order_;
   const uint64_t pool_bytes_;
   const double pin_fraction_;
-  // owners_[stripe][id] says which tenant owns a block. For a block without a tenant, `id` may be
-  // past the end of the vector.
+  // owners_[stripe][id] says which tenant owns a block. If `id` is past the end of the vector, the
+  // block has no tenant.
   PerStripe<std::vector<Owner>> owners_;
   // This placeholder owns the blocks that have no tenant. Its by_age_ stays empty.
   Tenant nobody_{""};

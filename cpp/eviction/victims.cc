@@ -3,8 +3,8 @@
 namespace kvstore {
 namespace {
 
-// Size class A takes memory from size class B when B's oldest block is over twice as old as A's.
-// Without this margin, the two would pass memory back and forth forever.
+// Size classes compete for memory. One loses memory to another if its oldest block is over twice as
+// old as the other's. Without this margin, they would pass memory back and forth forever.
 constexpr uint64_t kStealAgeRatio = 2;
 
 }  // namespace
@@ -22,15 +22,14 @@ std::optional<Victims::Query> Victims::batch_query(SizeClass size_class) const {
   return Query{oldest_except(size_class), nullptr, size_class};
 }
 
-// Returns the next victim under the adaptive policy. It first looks for an old block that the
-// policy has not asked to keep. If there is none, it takes a block marked evict-first.
+// Returns a block that the adaptive policy is willing to evict (planned_order.h).
 std::optional<LockedEntry> Victims::given_up(const Query& query) {
   if (query.tenant != nullptr) {
     auto found = quotas_.oldest(*query.tenant, query.limit);
     if (found && !planned_.spares(found->stripe, found->id)) return found;
   } else if (const Stamp overdue = planned_.oldest_overdue(); overdue != kNoStamp) {
-    // Do not evict blocks newer than `query.limit`. This keeps a put from evicting its own prefix,
-    // and an incoming replica from evicting newer data.
+    // Do not evict blocks newer than `query.limit`. Otherwise a new block could evict its own
+    // prefix, or an old block copied from another node could evict newer data.
     if (overdue >= query.limit) return std::nullopt;
     if (auto found = planned_.first_overdue()) return found;
   }
@@ -44,8 +43,8 @@ std::optional<LockedEntry> Victims::oldest(SizeClass size_class, Stamp limit) {
     LockedStripe stripe = stripes_.lock_number(victim.stripe);
     const uint32_t id = order_.confirm(stripe, size_class, victim);
     if (id == kNotHere) continue;
-    // The length_aware policy makes blocks late in a prompt look older than they are. So check the
-    // block's real last-access time too.
+    // Check the block's real last-access time. Under the length_aware policy, `victim.stamp` can
+    // make a block look older than it is.
     if (order_.stamp_of(stripe, id) >= limit) return std::nullopt;
     return LockedEntry{std::move(stripe), id};
   }

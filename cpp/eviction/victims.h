@@ -1,6 +1,5 @@
-// Victims chooses the next block to evict from DRAM, but evicts nothing itself. Depending on the
-// query, it chooses by access history (eviction_order.h) or by the adaptive policy's hints
-// (planned_order.h).
+// The Victims class chooses the next block to evict from DRAM, but evicts nothing itself. It
+// chooses by access history (eviction_order.h) or by the adaptive policy's hints (planned_order.h).
 // Threads: any.
 #pragma once
 
@@ -19,15 +18,15 @@ class Victims {
         quotas_(quotas),
         planned_(planned) {}
 
-  // A Query says which blocks may be evicted. Without the adaptive policy, it finds a block only if
-  // `tenant` or `size_class` is set.
+  // A Query says which blocks may be evicted. When the adaptive policy is off, the caller must set
+  // `tenant` or `size_class`.
   struct Query {
-    // The victim's last access must be before `limit`. A block marked evict-first may be newer.
+    // Blocks accessed since this time are not evicted, except for those marked "evict first".
     Stamp limit = kNoStamp;
     Tenant* tenant = nullptr;
     std::optional<SizeClass> size_class{};
-    // If true, blocks that the eviction plan wants to keep are skipped. Background eviction sets
-    // this flag while enough slots are still free.
+    // If true, never evict a block that the adaptive policy wants to keep. Background eviction sets
+    // this flag as long as the node has enough free memory.
     bool spares_retained = false;
   };
   // Returns the next block to evict, with its lock held. The block is neither leased nor pinned.
@@ -73,8 +72,8 @@ class Victims {
                                         std::span<const uint32_t> passed);
   uint64_t num_frame_scans() const { return num_frame_scans_.load(); }
 
-  // Estimates the last-access time of the block that LRU would evict next. This shows how long
-  // blocks survive on this node.
+  // Estimates the last-access time of the blocks that are now due for eviction. Their age shows how
+  // long a block survives on this node.
   Stamp next_stamp(uint64_t batch) const;
 
  private:
@@ -91,12 +90,12 @@ class Victims {
   // A size class that needs memory takes a 2 MiB frame from another size class. Scanning for the
   // oldest frame is slow, so OldFrames caches the result.
   struct OldFrames {
-    // `noted` lists the least recently used memory frames that the scan found, oldest last.
+    // `noted` lists the least recently used memory frames, with the oldest at the end.
     std::vector<AgedFrame> noted;
-    // A recent search found that every evictable memory frame had been used since this time.
+    // A recent search found no evictable memory older than this time.
     Stamp none_before = 0;
-    // After a search finds nothing to evict, the next `skips` calls may give up without searching.
-    // Then the search runs again, because leases and pins may have ended.
+    // If a search finds nothing to evict, the next few searches may be skipped. `skips` limits how
+    // many, because blocks become evictable again when their leases or pins end.
     uint32_t skips = 0;
   };
   std::mutex mutex_;

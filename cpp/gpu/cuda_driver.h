@@ -15,7 +15,8 @@ inline constexpr int kSuccess = 0, kNotReady = 600, kNotSupported = 801;
 inline constexpr int kDeviceOrdinal = 9;  // This pointer attribute says which GPU owns an address.
 // A CUDA stream created with this flag does not synchronize with the default stream.
 inline constexpr unsigned kNonBlocking = 1;
-inline constexpr int kHighestPriority = -100;  // The driver clamps stream priorities to its range.
+// A lower number means a higher stream priority. CUDA clamps -100 to the highest priority it has.
+inline constexpr int kHighestPriority = -100;
 inline constexpr unsigned kDisableTiming = 2;  // A CUDA event with this flag records no timestamp.
 // The PORTABLE and DEVICEMAP flags make pinned host memory addressable by every GPU.
 inline constexpr unsigned kPortableMapped = 3;
@@ -25,7 +26,7 @@ inline constexpr int kInStreamOrder = 1;
 inline constexpr int kRelaxed = 2;
 // This argument makes the driver flush the GPUDirect RDMA writes that target the current GPU.
 inline constexpr int kThisContext = 0;
-// This flush scope makes RDMA writes visible to the GPU that owns the memory.
+// With this argument, flush_rdma_writes() makes the writes visible to the GPU that owns the memory.
 inline constexpr int kForItsWork = 100;
 
 struct CopyAttributes {

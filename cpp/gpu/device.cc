@@ -52,8 +52,8 @@ bool read_number(const char* name, uint64_t least, uint64_t most, uint64_t* numb
   return false;
 }
 
-// Counts all GPUs in the pod, so that its CPUs can be divided among them. CUDA_VISIBLE_DEVICES is
-// ignored, because it hides the GPUs of other engines in the pod.
+// Counts all GPUs in the pod, including those that CUDA_VISIBLE_DEVICES hides from this engine. The
+// count is used to give each GPU a fair share of the pod's CPUs.
 unsigned gpus_of_pod() {
   std::error_code unreadable;
   unsigned count = 0;

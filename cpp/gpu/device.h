@@ -30,7 +30,7 @@
 namespace kvstore {
 
 // Pinning host memory costs GPU memory, because the GPU needs page tables for it. By default these
-// tables may take 256 MiB. That is half of what vLLM leaves free outside torch
+// tables may take 256 MiB, which is half of vLLM's reserve for non-torch allocations
 // (KV_CACHE_NON_TORCH_RESERVE_BYTES).
 inline constexpr uint64_t kPinBudgetBytes = uint64_t{256} << 20;
 
@@ -110,7 +110,7 @@ struct GpuPaths {
   unsigned checkers = 1;  // `checkers` is the number of CPU threads that compute checksums.
   // `pin_bytes_max` limits how much of each node's DRAM is page-locked for GPU copies.
   std::optional<uint64_t> pin_bytes_max;
-  // The GPU's page tables for pinned host memory may use at most this much GPU memory.
+  // Pinned host memory needs page tables on the GPU. `pin_budget_bytes` limits their total size.
   uint64_t pin_budget_bytes = kPinBudgetBytes;
   std::string why_staged, why_unbatched, why_unpinned;
   bool direct() const { return kernel != nullptr; }
@@ -131,8 +131,8 @@ class Device {
   // This scope guard makes the GPU's CUDA context current on this thread. Nested guards for the
   // same GPU cost nothing.
   //
-  // Our driver calls could break a CUDA graph capture on another thread. To prevent that, a Current
-  // object also puts this thread into CUDA's relaxed capture mode.
+  // Our CUDA calls could break a graph capture on another thread. To prevent that, this scope guard
+  // puts our thread into CUDA's relaxed capture mode.
   class Current {
    public:
     explicit Current(const Device& device);
@@ -157,14 +157,14 @@ class Device {
   bool prepare(std::string* error) const;
   bool prepared() const { return prepared_.load(); }
   const GpuPaths& paths() const { return paths_; }  // REQUIRES: prepare() has succeeded.
-  // Returns the string `direct` if this GPU copies blocks directly. Otherwise it returns a message
-  // that says why the GPU cannot.
+  // Describes how this GPU copies blocks: directly, or through a staging buffer. The caller
+  // supplies the text for the direct case.
   std::string describe(const std::string& direct) const;
 
   std::string bus_id() const;  // Returns the PCI address in sysfs format, or "" on failure.
   const CudaDriver& driver() const { return driver_; }
   // The next three methods return null and set `error` on failure. `stream` is a CUDA stream
-  // handle, where 1 and 2 mean the legacy and per-thread default streams.
+  // handle. Pass 1 for the legacy default stream, or 2 for the per-thread default stream.
   std::unique_ptr<DeviceEvent> record_event(uintptr_t stream, std::string* error) const;
   std::unique_ptr<DeviceMemory> allocate(uint64_t bytes, std::string* error) const;
   std::unique_ptr<HostPin> pin(std::span<uint8_t> memory, std::string* error) const;

@@ -30,7 +30,7 @@ inline constexpr size_t kOpaquePartBytes = size_t{1} << 20;
 inline constexpr size_t kBatchBlocksMax = 65536;
 // A node's block table is split by key into 64 sub-tables, called stripes. Each has its own lock.
 inline constexpr size_t kStripes = 64;
-// Entries are numbered with 24 bits within each stripe (sub-table) of a node's block table.
+// Each partition ("stripe") of a node's block table holds at most 2^24 blocks.
 inline constexpr size_t kStripeEntriesMax = size_t{1} << 24;
 inline constexpr uint64_t kBlockBytesMax = uint64_t{1} << 40;
 
@@ -141,23 +141,23 @@ struct BlockRecord {
   bool kept = false;
 };
 
-// Tier::touch() marks a block on the SSD as recently used. It returns the block's previous metadata
-// in a RecordUse.
+// This struct holds a block's last-access time, size and replica count. Tier::touch() uses it to
+// return the values from before the call.
 struct RecordUse {
   Stamp used = 0;
   uint64_t length = 0;
   uint8_t replicas = 1;
 };
 
-// The `adaptive` eviction policy decides in advance which blocks to keep and which to evict first.
-// EvictionClass is its decision for one block (eviction/planned_order.h).
+// This enum says whether the adaptive policy wants to keep a block or to evict it first
+// (eviction/planned_order.h).
 enum class EvictionClass : uint8_t { kUnclassified, kRetain, kEvictFirst };
-// The `adaptive` eviction policy makes a plan of which blocks to keep. PlanTerms holds the plan's
-// expiry time and its age limits for blocks.
+// The adaptive eviction policy limits how long unused blocks are kept. This struct holds those
+// limits, which are valid up to the time `until`.
 struct PlanTerms {
   Nanos until = 0;
-  // `horizon` is the cutoff that plain LRU would have. Older blocks are evicted first, unless the
-  // `adaptive` policy chose to keep them.
+  // Plain LRU would already have evicted the blocks older than `horizon`. The adaptive policy
+  // evicts them first, except for those that it has chosen to keep.
   Stamp horizon = 0;
   // The `adaptive` policy no longer tracks blocks older than this stamp. They are evicted first,
   // even if the policy once chose to keep them.
@@ -178,8 +178,8 @@ struct NodeLoad {
   bool draining = false;
   // `ssd_age` is how long an unused block survives on the SSD tier. It is 0 until the tier is full.
   Nanos ssd_age = 0;
-  // Over-quota tenants lose their blocks first. `excess_bytes` is the total size of their unpinned
-  // blocks in DRAM. A tenant is left out if its share is below 1/8 of the node's DRAM.
+  // `excess_bytes` is the DRAM that the node could free by evicting the blocks of over-quota
+  // tenants. Tenants that would free less than 1/8 of the node's DRAM are not counted.
   uint64_t excess_bytes = 0;
   void fields(auto& c) { c(known)(eviction_age)(free_bytes)(draining)(ssd_age)(excess_bytes); }
   static constexpr uint64_t kUnbounded = UINT64_MAX;

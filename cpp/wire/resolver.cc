@@ -50,8 +50,8 @@ int ask_system(const std::string& host, int flags, std::vector<std::string>* ips
   return 0;
 }
 
-// Lookups tracks the DNS lookups of one process. It is never destroyed, because the lookup threads
-// may outlive main().
+// This struct tracks the DNS lookups of one process. It is never destroyed, because the lookup
+// threads may outlive main().
 struct Lookups {
   struct Name {
     bool running = false;

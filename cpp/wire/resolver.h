@@ -44,8 +44,8 @@ std::string peer_ip(int socket);
 // Returns the name of the local NIC that has this address, or "" if there is none.
 std::string nic_with(const std::string& ip);
 std::string peer_name(int socket);  // Returns the peer's IP address and port, for logging.
-// Returns a local IP address that other hosts can reach, or "" if there is none. It prefers one on
-// the same NIC as the address `beside`.
+// Returns a local IP address that other hosts can reach, or "" if there is none. `beside` is
+// another local address, whose NIC is preferred.
 std::string own_ip(bool ipv6, const std::string& beside);
 
 }  // namespace kvstore

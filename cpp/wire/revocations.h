@@ -28,8 +28,7 @@ class Revocations {
       const auto at = generations_.find(tenant);
       const bool is_new = at == generations_.end();
       if (generation <= (is_new ? 0 : at->second)) continue;
-      // Cap the number of tenants. Masters enforce the same cap, so no valid revocation is dropped
-      // here.
+      // Limit the size of this map. Masters enforce the same limit, so valid input always fits.
       if (is_new && generations_.size() == wire::kTenantsMax) continue;
       generations_[tenant] = generation;
       changes_.fetch_add(1);

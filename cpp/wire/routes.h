@@ -1,5 +1,5 @@
-// Routes asks the kernel how it would route packets to a destination. An instance owns a netlink
-// socket, which needs no privileges, and must be used by one thread at a time.
+// The Routes class asks the kernel how it would route packets to a destination. It uses a netlink
+// socket, which needs no privileges. Only one thread at a time may use an instance.
 #pragma once
 
 #include "wire/resolver.h"

@@ -21,8 +21,9 @@ constexpr size_t kDescriptorsMax = 4;
 
 bool would_block(int error) { return error == EAGAIN || error == EWOULDBLOCK; }
 
-// A blocking send or receive can take 50 ms (kIoSlice). If the deadline is closer than that, this
-// function waits with ppoll() and returns the flag MSG_DONTWAIT. Otherwise it returns 0.
+// A blocking send or receive can take 50 ms (kIoSlice), and could overrun a close deadline. In that
+// case, this function does the waiting itself, and returns MSG_DONTWAIT for the caller to use.
+// Otherwise it returns 0.
 int wait_if_close(int fd, short events, const Deadline& wait) {
   if (wait.deadline == kNever) return 0;
   const Nanos left = wait.deadline - monotonic_now();

@@ -161,8 +161,7 @@ Event::Event() : descriptor_(eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {
 
 void Event::signal() const {
   const uint64_t one = 1;
-  // The write fails only if the counter is at its maximum, and then the eventfd is already
-  // readable.
+  // Ignoring an error is safe, because this write can fail only if the eventfd is already readable.
   [[maybe_unused]] const ssize_t written = write(fd(), &one, sizeof one);
 }
 

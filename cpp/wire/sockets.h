@@ -94,7 +94,7 @@ enum class Io : uint8_t { kDone, kTimedOut, kCancelled, kLost, kRefused };
 // REQUIRES: no lock is held, because signal handlers may run.
 Io check_deadline(const Deadline& wait);
 
-// Via names the source address and NIC to bind a socket to. An empty field is left to the kernel.
+// This struct holds a socket's source address and NIC. If a field is empty, the kernel chooses.
 struct Via {
   std::string ip, nic;
   bool operator==(const Via&) const = default;
@@ -102,8 +102,8 @@ struct Via {
 // Binds a socket to a NIC. Before Linux 5.7, this needs CAP_NET_RAW. A failure is ignored.
 void bind_to_nic(int fd, const std::string& nic);
 
-// Returns a connected blocking socket whose system calls time out after kIoSlice. On failure,
-// `*nobody_listens` is true if every address of the host refused the connection.
+// Connects to `address`, and returns a blocking socket with an I/O timeout of kIoSlice. Sets
+// `*nobody_listens` if all of the host's IP addresses refuse the connection.
 Descriptor connect_to(const Address& address, const Via& via, const Deadline& wait,
                       std::string* error, bool* nobody_listens);
 // Returns a non-blocking listening socket. `*bound` receives its actual address, including the port
@@ -113,8 +113,8 @@ Descriptor listen_on(const Address& address, Address* bound, std::string* error)
 // send_all() and receive_all() transfer every byte of `pieces`, and modify the iovecs as they go.
 Io send_all(int fd, std::span<iovec> pieces, const Deadline& wait);
 Io receive_all(int fd, std::span<iovec> pieces, const Deadline& wait);
-// Receives at least `least` bytes into `out`, and more if they have already arrived. File
-// descriptors passed with the bytes are appended to `descriptors`, unless it is null.
+// Receives data into `out`. `least` is the minimum number of bytes to wait for. If `descriptors` is
+// given, it collects any file descriptors that arrive with the data.
 Io receive_some_of(int fd, std::span<uint8_t> out, size_t least, const Deadline& wait,
                    std::vector<Descriptor>* descriptors, size_t* received);
 // Busy-waits for at most `spin`, and returns whether the socket has become readable.
@@ -122,12 +122,12 @@ bool spin_for_input(int fd, Nanos spin);
 // Returns true if the connection is still open and has no unread input. The call never blocks.
 bool idle_and_alive(int fd);
 
-// This struct holds a connection's TCP acknowledgement state. It distinguishes a network failure
-// from a busy peer, because a busy peer's kernel still acknowledges data.
+// This struct shows whether a TCP peer is acknowledging our data. A busy peer still sends
+// acknowledgements, so missing ones point to a network failure.
 struct Delivery {
   bool drained = true;  // If true, the peer has acknowledged every byte written.
-  // `awaited` is true if we expect a TCP acknowledgement from the peer. It is false if we are only
-  // waiting for the peer's receive window to open.
+  // `awaited` is true if the peer owes us a TCP acknowledgement. Data that is held back by TCP flow
+  // control does not count.
   bool awaited = false;
   Nanos quiet = 0;  // `quiet` is the time since the last packet from the peer.
   Nanos round_trip = 0;

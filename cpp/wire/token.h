@@ -15,7 +15,7 @@ namespace kvstore {
 class Token {
  public:
   struct Secrets {
-    std::string current;  // The secret is empty if no token is configured.
+    std::string current;  // `current` is the cluster's secret, or empty if none is configured.
     // During a token rotation, the server accepts this second secret as well as the current one.
     std::optional<std::string> also;
   };

@@ -121,7 +121,7 @@ bool Fabric::list_nics(std::vector<std::string>* nics, std::string* error) {
              nics->front() + "; install UCX 1.16 or later (conda-forge has it), or set UCX_TLS=tcp";
     return false;
   }
-  // On a host without RDMA, the user may name several TCP devices in UCX_NET_DEVICES. List those.
+  // If there is no RDMA NIC and UCX_NET_DEVICES names several TCP devices, use those devices.
   if (nics->empty() && ucx_settings("_NET_DEVICES").find(',') != std::string::npos)
     *nics = devices_in(printed, false);
   return true;
@@ -354,8 +354,8 @@ void Fabric::give_staging(StagingBuffer* staging) {
   idle_.push_back(staging);
 }
 
-// Returns whether one registered region contains the whole range. Regions may overlap, so checking
-// only the nearest one is not enough.
+// Returns whether `range` lies entirely inside one registered memory region. Regions may overlap,
+// so several of them must be checked.
 bool Fabric::is_lent(Range range) const {
   const auto after = lent_.upper_bound({range.source, UINT64_MAX});
   return std::any_of(std::make_reverse_iterator(after), lent_.rend(), [&](const auto& region) {
@@ -364,8 +364,8 @@ bool Fabric::is_lent(Range range) const {
   });
 }
 
-// Our memory is registered for RDMA in pieces. If one read wrote into two pieces, UCX would
-// register that memory a second time. This function therefore splits reads where the pieces meet.
+// Splits RDMA reads so that each destination buffer lies within one registered memory region. If a
+// buffer spanned two regions, UCX would have to register it again.
 std::vector<Fabric::Copy> Fabric::within_regions(std::span<const Copy> copies) const {
   std::vector<Copy> parts;
   parts.reserve(copies.size());

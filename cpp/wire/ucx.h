@@ -85,14 +85,12 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     std::string key_;
   };
   std::unique_ptr<Region> lend(std::span<uint8_t> memory, std::string* error);
-  // This flag is true once the node's whole memory pool is registered with this NIC. Until then,
-  // each RDMA read would have to register its own buffer.
+  // This flag is true once the node's whole memory pool is registered with this NIC. RDMA reads can
+  // then use the pool without registering any more memory.
   std::atomic<bool> has_pool{false};
-  // This flag is true while the node registers its whole pool in one call, which clients before
-  // version 0.4 require.
-  //
-  // Registering the whole pool can hold mutex_ for minutes. read() must be able to time out, so it
-  // polls this flag instead of blocking on the mutex.
+  // For clients older than 0.4, a node must register its whole memory pool with UCX in one call.
+  // That call can hold mutex_ for minutes, and this flag is true meanwhile. read() waits on the
+  // flag instead of the mutex, so that it can time out.
   std::atomic<bool> is_held_up{false};
 
   // A StagingBuffer is an RDMA bounce buffer. It lives as long as the Fabric, because registering
@@ -123,8 +121,8 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   };
   // Reads memory from the peer at `address`, and returns kDone if every copy completed.
   //
-  // An RDMA read can be cancelled only by closing its connection. To avoid that, read() may wait
-  // slightly past the deadline (timing.network.rdma_finish).
+  // At the deadline, unfinished RDMA reads get a little extra time (timing.network.rdma_finish),
+  // because cancelling them would mean closing the connection.
   Io read(const std::string& address, std::span<const Copy> copies, const Deadline& wait);
 
  private:
@@ -170,7 +168,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   // Without RDMA, a reader sends a request and the peer replies with the data. kQuestion and
   // kAnswer are the UCX message ids of the request and the reply.
   static constexpr unsigned kQuestion = 1, kAnswer = 2;
-  // Polling UCX holds mutex_ and blocks other threads, so a polling loop stops after 64 rounds.
+  // A thread holds mutex_ while it polls UCX. It stops after 64 polls, to let other threads run.
   static constexpr int kStepsMax = 64;
   static constexpr std::chrono::microseconds kLookAtReads{20};
 
@@ -202,8 +200,8 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   std::shared_ptr<UcxConnection> open_connection(const std::string& address);
   bool open_endpoint(UcxConnection& connection);
   void give_connection(std::shared_ptr<UcxConnection> connection);
-  // Closes connections that are broken or no longer needed. Returns false if late replies are still
-  // expected, for example after a read has timed out.
+  // Closes connections that are broken or no longer needed. Returns false if a connection is still
+  // waiting for replies to an abandoned read.
   bool drain();
   bool outlives_idling(UcxConnection& connection);
   void cut(UcxConnection& connection);

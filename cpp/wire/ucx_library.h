@@ -115,8 +115,8 @@ struct UcxLibrary {
   // Loads UCX permanently, or returns null and sets `*error`. If the process has already loaded
   // UCX, that copy is used.
   //
-  // `beside` is the path of a UCX library from a Python package. It is used if the system has no
-  // UCX. NIXL's library is preferred even over the system's, so that we share one copy with NIXL.
+  // `beside` is the path of a UCX library from a Python package. If that package is NIXL, we load
+  // its library, so that the process has only one UCX. Otherwise we try the system's UCX first.
   static std::unique_ptr<const UcxLibrary> open(const std::string& beside, std::string* error);
 };
 
