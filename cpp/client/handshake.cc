@@ -34,7 +34,8 @@ Handshake Handshaker::open(const Previous& previous, const Deadline& wait, Failu
     const uint64_t turn = masters ? master_turn_.load() : path_turn_;
     Handshake opened = open_at(all[turn % all.size()], previous, share, failure);
     if (opened.control != nullptr) {
-      // Working addresses come first in the list, so the next handshake should start there.
+      // The next handshake should start at the top of the address list, where the working addresses
+      // are.
       if (opened.control->welcome().paths.size() > 1) path_turn_ = 0;
       return opened;
     }
@@ -91,7 +92,8 @@ bool Handshaker::move_to_unix_socket(Handshake* opened, const Previous& previous
   wanted.only_epoch = opened->control->welcome().epoch;
   auto local = open_control(wanted, wait, failure);
   if (local == nullptr) {
-    // The session stays on TCP, unless the failure looks temporary.
+    // The unix socket is unreachable. If the problem looks temporary, retry the handshake.
+    // Otherwise stay on TCP.
     opened->reason = "cannot reach the node's unix socket, " + failure->text();
     const bool slow = failure->io == Io::kTimedOut && (ever_shared_ || !options_.wait);
     return !slow && !(failure->is_refusal(wire::Why::kTooMany) && ever_shared_);
@@ -124,8 +126,8 @@ Link::DialOptions Handshaker::data_connection(const Address& address, const Id& 
   return wanted;
 }
 
-// Opens the control connection. Wire version 1 reveals the namespace's secret salt to the server,
-// so it is used only if the server refuses all newer versions.
+// Opens the control connection. The client tries wire version 1 only as a last resort, because that
+// version reveals the namespace's secret salt to the server.
 std::unique_ptr<Link> Handshaker::open_control(Link::DialOptions wanted, const Deadline& wait,
                                                Failure* failure) const {
   SaltedNamespace* const salted = options_.salted.get();
@@ -146,8 +148,8 @@ std::unique_ptr<Link> Handshaker::open_control(Link::DialOptions wanted, const D
   return Link::open(wanted, wait, failure);
 }
 
-// Sets up block transfers over UCX. Only the first handshake may wait for UCX to connect. After a
-// reconnection, blocks go over TCP until UCX is ready.
+// Sets up UCX for transferring blocks. When the client first connects, it may wait here until UCX
+// is ready. When it reconnects, it does not wait, and uses TCP in the meantime.
 bool Handshaker::open_remote_memory(Handshake* opened, const Previous& previous,
                                     const Deadline& wait, Failure* failure) const {
   opened->remote_memory = RemoteMemory::open(

@@ -5,8 +5,8 @@
 //   2. kCircuitOpen: the silence has lasted for the full call timeout. All calls fail at once.
 //   3. kUp: the server has answered again.
 //
-// A failed handshake marks the server as down, and is retried with exponential backoff.
-// Threads: the class is not thread-safe. It reads no clock; callers pass `now`.
+// If a handshake fails, the server is marked as down. The client retries with exponential backoff.
+// Threads: Health is not thread-safe. Callers supply the current time.
 #pragma once
 
 #include <algorithm>
@@ -47,8 +47,7 @@ class Health {
              : failure.io == Io::kTimedOut ? Cause::kNoAnswer
                                            : Cause::kLost;
     error_ = failure.text();
-    // A refused or lost connection means that the server is down, not slow. Forget any earlier
-    // timeout.
+    // Any failure other than a timeout shows that the server is down, so stop treating it as slow.
     if (failure.io != Io::kTimedOut) on_answer();
   }
   // Records a timeout. Returns false if the server was already marked as unresponsive.
@@ -60,8 +59,8 @@ class Health {
     error_ = server_ + ": no answer in time; no requests are sent until it answers";
     return true;
   }
-  // Records an attempt to reach a server that has stopped answering. Returns true for the first
-  // attempt.
+  // Records that the client is probing an unresponsive server. Returns true if this is the first
+  // probe.
   bool on_probe() { return !std::exchange(probed_, true); }
   void on_answer() { silent_since_ = 0; }
   void on_other_master() { silent_since_ = next_try_ = 0; }

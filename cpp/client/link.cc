@@ -54,8 +54,9 @@ std::unique_ptr<Link> Link::open(const DialOptions& wanted, const Deadline& wait
   if (failure->io == Io::kRefused) {
     failure->detail = link->refusal_;
     failure->why = link->why_;
-    // A server that has just started does not know yet which tokens are revoked, so it refuses
-    // every tenant. Report this as a lost connection, so that the client tries again.
+    // A server refuses all tenants just after startup, until it has learned which tokens are
+    // revoked. That refusal is temporary, so treat it as a lost connection and let the client
+    // retry.
     if (link->why_ == wire::Why::kStopping && !wire::tenant_in(wanted.token.get().current).empty())
       failure->io = Io::kLost;
   } else {
@@ -85,8 +86,8 @@ Io Link::greet(const DialOptions& wanted, const Deadline& wait) {
                    ? "the node wants a token; pass token=pathlib.Path(FILE), or --token-file FILE"
                    : "the node's token is another; token= takes the secret itself, or the "
                      "pathlib.Path of its file";
-    // Send an empty authentication proof, so that the server sees a token mismatch rather than a
-    // plain disconnect. An empty proof reveals nothing about the token.
+    // The client and the server have different tokens. Let the server know by sending an empty
+    // Proof message, which reveals nothing about our token.
     if (challenge.version >= 3) say(wire::Proof{}, wait);
     return Io::kRefused;
   }
@@ -180,15 +181,15 @@ Deadline Link::watched(const Deadline& wait, bool receives) {
   return {wait.deadline, wait.cancelled, wait.interrupt, this};
 }
 
-// Returns whether the connection has stalled, meaning that sent data gets no TCP ACK. A client that
-// is only waiting sends no data, so this method sends pings to test the connection.
+// Returns true if the server has stopped sending TCP ACKs. If no data is in flight, this method
+// sends a ping so that the server has something to acknowledge.
 bool Link::stalled() {
   const Nanos now = monotonic_now();
   if (now - looked_at_ < kIoSlice / 2) return false;
   looked_at_ = now;
   const Delivery delivery = delivery_of(socket_.fd());
-  // A ping acknowledges replies, which lets the node free their resources. The latest reply's
-  // payload may still be arriving, so acknowledge that reply only if it has no payload.
+  // A ping tells the node which replies have fully arrived. If the latest reply has a payload,
+  // leave that reply out, because the payload may still be arriving.
   if (delivery.drained && may_ping_ && delivery.quiet >= kIoSlice / 2)
     ping(header_.payload_bytes > 0 ? heard_ - 1 : heard_);
   // Add 10 ms, because the kernel measures the idle time in ticks of up to that length.

@@ -45,7 +45,7 @@ class Link final : StallWatch {
     // `only_epoch` is the id of the server process that the caller expects. If another process
     // answers, open() fails with kRefused. Zero accepts any process.
     uint64_t only_epoch = 0;
-    // `stall` is the timeout for connecting and for each TCP acknowledgement.
+    // `stall` limits how long the client waits to connect, and how long it waits for a TCP ACK.
     Nanos stall = 0;
     Via via{};
   };
@@ -67,26 +67,26 @@ class Link final : StallWatch {
   std::vector<Descriptor>& descriptors() { return descriptors_; }
   bool idle_and_alive() const { return kvstore::idle_and_alive(socket_.fd()); }
   const std::string& refusal() const { return refusal_; }
-  // After a timeout or cancellation, returns the time of the connection's last activity. Otherwise
-  // returns zero.
+  // Returns the time of the connection's last activity, if a request timed out or was cancelled.
+  // Otherwise the result is zero.
   Nanos silent_since() const { return unanswered_ ? moved_at_ : 0; }
 
   // ---- connections to a node with several network paths
-  // Records which network path this connection uses, and tells the node that the path works. The
-  // node knows the path as `number`, an index into its list of addresses.
+  // Assigns this connection to a network path, and tells the node that the path works. `number`
+  // says which of the node's addresses the path leads to.
   void take_path(size_t path, uint8_t number);
   size_t path() const { return path_; }
   // Makes sends and receives fail with kLost if no TCP acknowledgement arrives within the `stall`
   // timeout. Zero disables the check.
   void watch(Nanos stall) { stall_ = stall; }
   bool has_stalled() const { return has_stalled_; }
-  // Returns whether an idle connection has stopped working. It never blocks: one call sends a ping,
-  // and a later call checks for the TCP acknowledgement.
+  // Checks whether an idle connection is broken. The check never blocks: one call sends a ping, and
+  // a later call returns true if that ping got no TCP ACK.
   bool idle_and_stalled(Nanos stall);
   uint64_t said() const { return said_; }
   wire::Sever severing() const { return {welcome_.connection, heard_}; }
-  // Tells the node that all replies so far have arrived in full, so it can free what it kept for
-  // them.
+  // Confirms that the client has received every reply so far. The node can then free the resources
+  // of those replies.
   // REQUIRES: the previous message has been sent completely, and the socket's buffer has room.
   void ping() { ping(heard_); }
 

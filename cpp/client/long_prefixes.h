@@ -1,13 +1,12 @@
-// When a put appends blocks to a stored prefix, LongPrefixes marks that prefix as recently used on
-// every node that holds part of it. Otherwise LRU would evict the prefix before the new blocks,
-// which are useless without it.
+// A put often appends blocks to a stored prefix, and those blocks are useless if the prefix is
+// evicted. LongPrefixes therefore marks the prefix as recently used during the put.
 //
 // A long prefix has many keys, so the client avoids sending them with every put:
 //   1. The first put sends the keys, and each node caches them under an id.
 //   2. Later puts send only that id (see node/registered_prefixes.h).
 //
-// The client sends a prefix's keys again if a node has forgotten them. It also does so when its own
-// cache of the blocks' locations expires.
+// The client has to resend a prefix's keys in two cases: a node has forgotten them, or the client's
+// cached block locations have expired.
 //
 // If a prefix is short, every put simply sends all its keys. The same happens if any server is
 // older than wire version 4.
@@ -47,7 +46,7 @@ class LongPrefixes {
       const auto found = holders.find(member);
       return found == holders.end() ? Holder() : found->second;
     }
-    // Records that a put has extended the prefix on this node. The longer prefix has a new id.
+    // Updates the prefix's id and block count for one node, after a put to that node.
     void on_put(const MemberPtr& member, const PutRequest& part, std::span<const Status> statuses) {
       const auto held = static_cast<size_t>(std::ranges::count_if(statuses, is_held));
       if (held > 0 || holders.contains(member))
@@ -57,11 +56,11 @@ class LongPrefixes {
 
   explicit LongPrefixes(Map& map) : map_(map) {}
 
-  // Marks the put's prefix as recently used. Returns nullopt instead if the prefix is short, or if
-  // any server is older than wire version 4.
+  // Marks a long prefix as recently used. This method does nothing and returns nullopt if the
+  // prefix is short, or if any server is older than wire version 4.
   std::optional<LongPrefix> touch_long(const PutRequest& request, const CallLimits& limits);
-  // Extends a prefix with blocks that should already be on the node `member`, and marks them as
-  // used. Returns which of them the node really holds.
+  // Appends already stored blocks to a prefix, and marks them as used on the given node. Returns
+  // one flag per block, which is true if the node has that block.
   std::vector<bool> add(LongPrefix& prefix, const MemberPtr& member, KeySpan keys, size_t depth,
                         const CallLimits& limits);
   void keep(LongPrefix prefix, const PutRequest& request);
@@ -70,7 +69,8 @@ class LongPrefixes {
   void touch_whole(KeySpan prefix, const std::string& except, const CallLimits& limits);
 
  private:
-  // When prefixes_ reaches this size, it replaces older_prefixes_ and starts again empty.
+  // The client caches prefixes in two generations of at most this size. When the newer generation
+  // is full, the older one is dropped.
   static constexpr size_t kPrefixesMax = 4096;
 
   static std::vector<size_t> depths_of(KeySpan keys, size_t first = 0) {
@@ -83,8 +83,8 @@ class LongPrefixes {
     return {0, std::move(keys), {depths.begin(), depths.end()}};
   }
 
-  // Makes the prefix's cached locations expire soon. If they expired at once, one dead node would
-  // force a new lookup on every put.
+  // Shortens the time for which the client caches a prefix's locations. The time is not cut to
+  // zero, because a dead node would then cause a lookup on every put.
   static void doubt(LongPrefix& prefix) {
     prefix.expires = std::min(prefix.expires, monotonic_now() + timing.cluster.location_ttl);
   }
@@ -153,8 +153,8 @@ template <class Map>
 auto LongPrefixes<Map>::register_prefix(KeySpan prefix, const CallLimits& limits) -> LongPrefix {
   LongPrefix registered{{}, monotonic_now() + timing.cluster.chain_ttl};
   std::vector<size_t> left = depths_of(prefix);
-  // The node that holds the last block often holds the whole prefix. Send all the keys there first,
-  // and ask the master only about the blocks that this node lacks.
+  // A prefix is often stored entirely on one node. First try the node that has the prefix's last
+  // block. Then ask the master where any remaining blocks are.
   MemberPtr likely;
   if (map_.master().options().replicas == 1) {
     for (const auto& run : map_.locate(prefix.last(1), true, map_.wait_of(limits)))
@@ -219,8 +219,8 @@ void LongPrefixes<Map>::touch_whole(KeySpan prefix, const std::string& except,
   for (size_t depth = 0; depth < prefix.size(); ++depth)
     cached[map_.cached(prefix[depth])].push_back(depth);
   Parts parts;
-  // Every replica of a block must be marked as used. The client caches only one location per block,
-  // so it must ask the master when blocks are replicated.
+  // If blocks are replicated, ask the master where all the replicas are. The client's own cache has
+  // only one location per block.
   if (bool is_whole = true;
       cached.contains(Map::kUnknown) || map_.master().options().replicas > 1) {
     parts = locate_parts(prefix, depths_of(prefix), limits, &is_whole);

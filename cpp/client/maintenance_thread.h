@@ -1,8 +1,8 @@
 // MaintenanceThread runs the background work of all of a client's sessions: reconnecting, probing
 // unresponsive nodes, sending pending releases and counters, and filling page tables.
 //
-// MaintenanceThread starts one thread per session, up to kThreadsMax. Work for unresponsive nodes
-// may block, so one thread is kept free for the healthy nodes.
+// This class manages a pool of up to kThreadsMax threads. An unresponsive node can block a thread,
+// so one thread is reserved for healthy nodes.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -24,8 +24,8 @@ class MaintenanceThread {
   enum class State : uint8_t { kIdle, kPending, kSilent };
 
   ~MaintenanceThread();  // REQUIRES: every session has been removed.
-  // Runs the `round` callback periodically, never twice at once. Throws system_error if a thread
-  // cannot be started.
+  // Registers a session's callback, which then runs periodically on one thread at a time. Throws
+  // system_error if a thread cannot be started.
   void add(const void* session, std::function<State()> round);
   void wake(const void* session);  // Runs the session's callback as soon as possible.
   // Unregisters the session, after waiting for its callback if that is running.

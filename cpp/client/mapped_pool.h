@@ -4,8 +4,8 @@
 // Releasing page-locked memory can take minutes, so it is done in the background. At exit, the
 // process waits for this work to finish.
 //
-// Threads: any.
-// Ownership: a MappedPool owns its mappings. A forked child does not inherit them.
+// Threads: any thread may use a MappedPool.
+// Ownership: a MappedPool owns its memory mappings. A forked child does not inherit them.
 #pragma once
 
 #include <atomic>
@@ -17,8 +17,8 @@
 
 namespace kvstore {
 
-// While a thread pre-faults or unmaps memory, other threads cannot map or allocate any. The pool is
-// therefore pre-faulted and unmapped in small steps of this size.
+// The pool is pre-faulted and unmapped in steps of this size. The steps are small because each one
+// blocks memory allocation in other threads.
 inline constexpr uint64_t kMapStepBytes = uint64_t{2} << 20;
 
 // Returns null on failure.
@@ -26,8 +26,9 @@ void* map_shared(const Descriptor& file, uint64_t bytes, int access);
 void unmap_in_steps(void* mapped, uint64_t bytes);
 
 struct MappedPool {
-  // Returns this process's mapping of the pool, or null with errno set. Restarting a node can free
-  // pages that were locked for the GPU, so each restart gets a new mapping.
+  // Returns this process's mapping of a node's pool. On failure, it returns null and sets errno.
+  //
+  // A restarted node gets a new mapping, because the restart may have freed page-locked memory.
   static std::shared_ptr<MappedPool> of(const Descriptor& data, const Descriptor& headers,
                                         uint64_t bytes);
   MappedPool(const Descriptor& data, uint64_t pool_bytes);

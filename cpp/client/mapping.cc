@@ -11,7 +11,7 @@
 #include <utility>
 
 #ifndef MADV_POPULATE_READ
-#define MADV_POPULATE_READ 22  // Headers before Linux 5.14 lack this constant.
+#define MADV_POPULATE_READ 22  // This constant was added in Linux 5.14.
 #endif
 
 namespace kvstore {
@@ -26,8 +26,8 @@ bool holds(const Descriptor& file, uint64_t bytes) {
   return seals >= 0 && (seals & F_SEAL_SHRINK) != 0;
 }
 
-// Frees a dead node's shared memory now, instead of when the last client unmaps it. If the node was
-// OOM-killed and its memory stayed allocated, the kernel would kill an inference engine next.
+// Frees a dead node's shared memory without waiting for all clients to unmap it. The node may have
+// died because the host is out of memory, and the OOM killer would pick an inference engine next.
 void free_pages(uint8_t* memory, uint64_t bytes) {
   for (uint64_t at = 0; at < bytes; at += kMapStepBytes)
     madvise(memory + at, std::min(kMapStepBytes, bytes - at), MADV_REMOVE);
@@ -105,11 +105,10 @@ bool Mapping::populate(uint64_t backed, const std::function<bool()>& interrupted
   std::atomic<uint64_t>& populated = pool_->populated;
   for (uint64_t done = populated.load(); done < backed && !interrupted() && !node_ended();) {
     const uint64_t step = std::min(kMapStepBytes, backed - done);
-    // MADV_POPULATE_READ also makes these pages writable, at a quarter of the cost of
-    // MADV_POPULATE_WRITE. Errors are ignored, since missing pages fault in on first use.
+    // Despite its name, MADV_POPULATE_READ prepares these pages for writing too. It is four times
+    // as fast as MADV_POPULATE_WRITE. If it fails, the pages simply fault in on first use.
     madvise(memory() + done, step, MADV_POPULATE_READ);
-    // When a node dies, its pages are freed. The madvise() above may have allocated some of them
-    // again, so free those.
+    // The node may have just died. If its memory is no longer needed, free these pages again.
     if (pages_unneeded()) free_pages(memory() + done, step);
     if (populated.compare_exchange_strong(done, done + step)) done += step;
   }

@@ -1,14 +1,15 @@
 // Mapping gives a client access to the shared memory of a node on the same host.
 //
-// The pool is mapped twice: read-write for copies, and read-only for zero-copy views. Pre-faulting
-// of the read-write mapping starts with the first copy or GPU use. A client that only does lookups
-// therefore pays for no page tables.
+// The node's pool is mapped twice: read-write for copies, and read-only for zero-copy views.
 //
-// When a node dies, its clients free its memory at once, unless the memory is still needed. For
-// example, a zero-copy read may be in progress (see SegmentTail).
+// A client does not pre-fault the pool until it copies a block or uses a GPU. Clients that only do
+// lookups thus need no page tables for the pool.
+//
+// When a node dies, its clients normally free its shared memory at once. SegmentTail lists the
+// exceptions, such as an open zero-copy view.
 //
 // Threads: all methods are thread-safe.
-// Ownership: a Mapping maps the slot headers itself, but shares its MappedPool with other sessions.
+// Ownership: each session has its own Mapping. Sessions with the same node share one MappedPool.
 #pragma once
 
 #include <atomic>
@@ -25,8 +26,10 @@ namespace kvstore {
 
 class Mapping {
  public:
-  // Maps the node's memory, or returns null and sets `error`. When the node exits, a watcher thread
-  // calls `node_ended`. Nodes of kvstore 0.2 or older are not watched.
+  // Maps the node's memory, or returns null and sets `error`.
+  //
+  // A background thread calls `node_ended` when the node exits. This needs a node newer than
+  // version 0.2.
   static std::shared_ptr<Mapping> map(const Descriptor& data, const Descriptor& headers,
                                       uint64_t pool_bytes, uint64_t header_bytes,
                                       std::function<void()> node_ended, std::string* error);
@@ -37,7 +40,7 @@ class Mapping {
   uint8_t* memory() const { return pool_->memory; }
   // Returns the read-only mapping. Writing to it crashes the process.
   uint8_t* for_views() const { return pool_->for_views; }
-  // Marks the pool as in use, which enables pre-faulting. Returns true on the first call.
+  // Allows pre-faulting of the pool to begin. Only the first call returns true.
   bool begin_use() { return !used_.load() && !used_.exchange(true); }
   bool node_ended() const { return watch_ != nullptr && watch_->owner_ended(); }
   uint64_t bytes() const { return pool_->bytes; }

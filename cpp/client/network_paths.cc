@@ -10,13 +10,14 @@
 namespace kvstore {
 namespace {
 
-// The delay before a failed network path is retried normally doubles at most five times, to 8 s.
+// Each time a network path fails again, its retry delay doubles. The usual limit is five doublings,
+// which gives 8 s.
 constexpr unsigned kRestDoublings = 5;
 constexpr uint64_t kMeasuredBytesMin = 128 << 10;
 // A network path of unknown speed is first given this many bytes, to measure it.
 constexpr double kTrialBytes = 512 << 10;
-// Slices get smaller towards the end of a transfer. Once a worker has only this many bytes left, it
-// may take them all in one slice.
+// A worker transfers its share of the data in shrinking slices. Once the remainder is this small,
+// the worker may take it in one slice.
 constexpr double kLastSliceBytes = 1 << 20;
 // Each slice of a transfer is sized to take at most this long, so that little data is held up if a
 // network path slows down.
@@ -135,8 +136,8 @@ void NetworkPaths::aim(size_t path, Link::DialOptions* wanted) const {
   wanted->via = paths_[path].via;
 }
 
-// The client uses this number to tell the node which address has failed. A backup path can fail
-// even though its address works, so it has no number.
+// The client uses a path's number to tell the node that one of its addresses is unreachable. Backup
+// paths have no number, because their failure does not prove that the address is at fault.
 uint8_t NetworkPaths::number(size_t path) const {
   const std::lock_guard lock(mutex_);
   return paths_[path].is_spare ? wire::kNoPath : paths_[path].number;
@@ -187,8 +188,8 @@ double NetworkPaths::fresh_rate(const NetworkPath& path, Flow flow) {
   return fresh ? path.rate[index_of(flow)] : 0;
 }
 
-// Returns the `wanted` network path if it is up. Otherwise returns the client's usual path, unless
-// another is more than twice as fast.
+// Returns the requested network path if it is up. Otherwise it picks one of the nearest paths,
+// avoiding any that is much slower than the others.
 size_t NetworkPaths::pick(std::optional<size_t> wanted) const {
   const std::lock_guard lock(mutex_);
   if (wanted && *wanted < paths_.size() && paths_[*wanted].up) return *wanted;
@@ -257,8 +258,8 @@ void NetworkPaths::moved(size_t path, Flow flow, uint64_t bytes, Nanos took) {
   NetworkPath& one = paths_[path];
   one.bytes[index_of(flow)] += bytes;
   if (bytes < kMeasuredBytesMin) return;
-  // Average the time per byte rather than the rate, so that one slow transfer lowers the estimate
-  // sharply.
+  // The speed estimate should drop sharply after one slow transfer. A harmonic mean has that
+  // effect.
   const double before = fresh_rate(one, flow);
   const double time = static_cast<double>(took + 1) / static_cast<double>(bytes);
   one.rate[index_of(flow)] = before == 0 ? 1 / time : 2 / (time + 1 / before);
@@ -278,13 +279,13 @@ NetworkPaths::NetworkPath& NetworkPaths::add_unbound(const Address& address) {
                           : paths_.emplace_back(NetworkPath{.address = address, .is_spare = true});
 }
 
-// The first failure of a TCP path logs no warning, because it may be just one lost packet. An RDMA
-// failure is logged immediately, because the NIC has already retried.
+// A TCP path must fail twice before a warning is logged, because one failure may be just a lost
+// packet. For an RDMA path one failure is enough, because the NIC has already retried.
 bool NetworkPaths::fail(size_t path, const std::string& why, bool permanent) {
   const std::lock_guard lock(mutex_);
   const Address address = paths_[path].address;
-  // A backup path may lead to the same address. Test it too, because a fault in the node's NIC
-  // would break both paths.
+  // This path may have failed because the node's NIC is broken. If a backup path leads to that NIC,
+  // schedule a test of the backup.
   if (NetworkPath* const spare = unbound(address); spare != nullptr && spare->up && paths_[path].up)
     spare->is_unchecked = true;
   paths_[path].is_unchecked = false;
@@ -344,8 +345,8 @@ std::vector<size_t> NetworkPaths::due() const {
     if (!paths_[at].up && paths_[at].probe_at <= monotonic_now()) found.push_back(at);
   }
   for (size_t at = 0; at < paths_.size(); ++at) {
-    // Network paths that are in use are tested last. If one fails, its traffic can then move to a
-    // path that has just passed its test.
+    // Test the active network paths last. By then other paths may have recovered, and can take over
+    // if an active path fails its test.
     if (paths_[at].is_unchecked) found.push_back(at);
   }
   return found;

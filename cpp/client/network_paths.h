@@ -7,9 +7,10 @@
 //   2. If it stalls, it goes down for a backoff period.
 //   3. Another successful probe brings it up again.
 //
-// The client prefers the network paths whose NICs are nearest to its GPU or CPU. It uses backup
-// ("spare") paths only while all the others are down. A typical backup is a TCP path whose NIC is
-// chosen by the kernel.
+// The client prefers the network paths whose NICs are nearest to its GPU or CPU.
+//
+// Some network paths are backups ("spares"), which are used only while all regular paths are down.
+// A backup typically lets the kernel choose the local NIC.
 //
 // Threads: all methods but choose_again() are thread-safe. The mutex is last in the lock order.
 #pragma once
@@ -28,8 +29,8 @@ enum class Flow : uint8_t { kOut, kIn };
 
 class NetworkPaths {
  public:
-  // Creates the TCP paths to a node. The client is already connected to the address `dialled`, so
-  // the path of that connection can be used at once.
+  // Creates the TCP paths to a node. `control` is an open connection to that node, and `dialled` is
+  // the address that it connected to.
   NetworkPaths(std::string node, const Link& control, const Address& dialled, Home home);
   // Creates one RDMA path for each NIC. If they all go down, transfers fall back to TCP.
   NetworkPaths(std::string node, const std::vector<std::string>& nics, Home home);
@@ -37,7 +38,7 @@ class NetworkPaths {
   size_t size() const;                     // Paths are never removed, so their indices stay valid.
   size_t first() const { return first_; }  // Returns the path that the handshake used.
   void aim(size_t path, Link::DialOptions* wanted) const;
-  // Returns the index of this path's destination in the node's address list, or kNoPath.
+  // Returns which of the node's addresses this path leads to (as an index), or kNoPath.
   uint8_t number(size_t path) const;
   // Periodically reassigns the local NICs to the node's addresses, so that a NIC that has recovered
   // is used again.
@@ -55,7 +56,8 @@ class NetworkPaths {
   // Picks a network path for a transfer of this size. Over many calls, each path gets traffic in
   // proportion to its speed.
   std::optional<size_t> deal(Flow flow, uint64_t bytes);
-  // Returns the paths to split a transfer over: unmeasured paths first, then the fastest.
+  // Returns the network paths that can share one transfer, fastest first. A path of unknown speed
+  // counts as the fastest.
   std::vector<size_t> for_slices(Flow flow) const;
   // Returns the path's rate in bytes per nanosecond, or zero if it is unknown.
   double rate(size_t path, Flow flow) const;
@@ -63,14 +65,16 @@ class NetworkPaths {
 
   // ---- recording transfers and failures
   void moved(size_t path, Flow flow, uint64_t bytes, Nanos took);
-  // Marks a network path as down and returns true. The last-resort TCP path stays up, and the
-  // result is then false. If `permanent` is set, the retry delay can grow to minutes.
+  // Records that a network path has failed. Returns true if the path is now marked as down, and
+  // false if it stays in use as the last resort.
+  //
+  // Set `permanent` to let a failed path's retry delay grow to minutes.
   bool fail(size_t path, const std::string& why, bool permanent = false);
   void works(size_t path, const std::string& nic);
   void rename(size_t path, std::string name);
   std::vector<size_t> due() const;  // Returns the network paths that should be tested now.
-  // Returns the network paths that were logged as down since the last call, so that the caller can
-  // tell the node.
+  // Returns the failed network paths that the node has not been told about. Each failure is
+  // returned only once.
   std::vector<size_t> take_unreported();
 
   std::vector<PathReport> report() const;
@@ -80,17 +84,17 @@ class NetworkPaths {
     Address address;
     uint8_t number = wire::kNoPath;
     std::string name = address.text();
-    // If the kernel chooses the local NIC, its name is known only once a connection has succeeded.
+    // `nic` is the name of the local NIC. It may be empty until the first connection succeeds.
     std::string nic{};
     Nearness nearness{};
     Via via{};
     bool is_spare = false;
-    // `is_unchecked` is true if the network path is in use but still needs a test. For example,
-    // nothing has shown yet that large packets get through.
+    // `is_unchecked` is true if this network path is in use but is due for a test, such as a check
+    // that large packets get through.
     bool is_unchecked = false;
     bool up = false, proven = false, warned = false, unreported = false;
-    // `rests` counts this network path's recent failures. The higher it is, the longer the client
-    // waits before a retry. It is reset after a long healthy period.
+    // A network path that keeps failing must rest before each retry. `rests` counts the recent
+    // failures, and a higher count means a longer rest.
     unsigned rests = 0;
     Nanos up_since = 0, probe_at = 0;
     uint64_t failures = 0;
@@ -98,8 +102,8 @@ class NetworkPaths {
     std::array<uint64_t, 2> bytes{};
     std::array<double, 2> rate{};
     std::array<Nanos, 2> measured_at{};
-    // `ahead` is this path's load minus the lowest load of any path. Load is measured in bytes, and
-    // a byte counts double on a path that is half as fast.
+    // `ahead` measures how much more work this path has been given than the least busy path. The
+    // unit is bytes, adjusted for the path's speed.
     std::array<double, 2> ahead{};
   };
   // REQUIRES (all methods below): mutex_ is held.

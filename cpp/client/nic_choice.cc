@@ -11,8 +11,8 @@ namespace {
 
 struct Pairing {
   NicChoice choice;
-  // NICs on the same rail of a GPU network have similar IP addresses. `affinity` measures that
-  // similarity: it counts the leading subnet bits that the local and remote addresses share.
+  // `affinity` is the number of leading subnet bits that the local and remote IP addresses share. A
+  // high value suggests that both NICs are on the same rail of a GPU network.
   unsigned affinity = 0;
 };
 
@@ -68,8 +68,8 @@ std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Hom
       left.push_back(std::move(one));
     }
   }
-  // Prefer the least used NIC, to spread the traffic. On a tie, prefer a NIC that the user listed.
-  // Next, prefer a NIC that the kernel would choose for this address only.
+  // Rank the local NICs. The least used NIC comes first, to spread the traffic. Ties are broken by
+  // the user's list of NICs, and then by the kernel's routes.
   const auto rank = [&](const Pairing& one) {
     const auto& [address, via, nic, is_usual] = one.choice;
     return std::tuple(num_chosen[nic], !home.chooses(nic), !(is_usual && num_usual[nic] == 1),

@@ -1,10 +1,10 @@
 // choose_nics() pairs the NICs of this host with the addresses of a node.
 //
-// Each of the node's addresses is paired with a local NIC that can reach it, preferably an unused
-// one. Every NIC that the user listed is also paired with an address, if it can reach one.
+// Each address of the node gets a local NIC, preferably a NIC of its own. If the user has listed
+// NICs, every listed NIC that can reach the node is used.
 //
-// A local NIC can reach the addresses in its own subnet. It can also reach any address that the
-// kernel routes through it, including by source-based routing.
+// A local NIC can reach an address if both are in the same subnet, or if the kernel has a route
+// from that NIC to the address. This includes source-based routes.
 //
 // Threads: choose_nics() is thread-safe. Every call queries the kernel; nothing is cached.
 #pragma once

@@ -43,7 +43,7 @@ DataPath::DataPath(NodeClient& client) : client_(client), session_(client.sessio
 void NodeClient::end() {
   if (ended_.exchange(true)) return;
   session_->leave(views_.load() > 0);
-  // If zero-copy views are still open, the session ends later, when the last one is released.
+  // If any zero-copy views are open, the session stays alive until they have all been released.
   if (views_.load() == 0) session_->end();
 }
 
@@ -71,8 +71,8 @@ Answer NodeClient::request(const Message& message, bool retry, Nanos timeout,
   return answer;
 }
 
-// Returns the timeout of a match. Throws at once if the node is known to be unresponsive, because a
-// match blocks the scheduler.
+// Returns the timeout for a prefix lookup. If the node is known to be unresponsive, this method
+// throws instead, so that the engine's scheduler does not have to wait.
 Nanos NodeClient::match_timeout() const {
   if (session_->silent()) fail(Io::kLost);
   return session_->options().locate;
@@ -94,8 +94,8 @@ Deadline NodeClient::reply_wait(const CallLimits& limits) const {
   return {session_->default_wait().deadline, limits.cancelled};
 }
 
-// The session can switch from shared memory to TCP during a call. TCP cannot access GPU memory, so
-// GPU transfers ignore that switch.
+// TCP cannot access GPU memory. A GPU transfer that began in shared memory therefore stays there,
+// even if the session switches to TCP during the call.
 DataPath& NodeClient::path_for(const Memories& blocks) const {
   const bool direct = gpu_of(blocks) != nullptr && session_->options().path != PathKind::kUcx;
   return direct ? *shm_path_ : path();
@@ -104,7 +104,7 @@ DataPath& NodeClient::path_for(const Memories& blocks) const {
 bool NodeClient::must_stage(const Memories& blocks, ByteRange range) {
   const GpuCall* const call = gpu_of(blocks);
   if (call == nullptr) return false;
-  // This node may have joined the cluster after the application called use_gpu(), so call it again.
+  // Set up GPU access, in case this node joined the cluster after the application chose its GPU.
   use_gpu(call->device());
   return !path().takes_gpu(call->device(), range);
 }
@@ -155,8 +155,8 @@ PutOutcome NodeClient::put(const PutRequest& request, const Memories& blocks,
                                 : put_from_gpu(*this, request, blocks, limits);
 }
 
-// If GPU blocks cannot be sent directly, they are all copied to one host buffer first. That buffer
-// stays small, because a write covers only one layer of one engine step.
+// Blocks on a GPU may have to pass through a buffer in host memory. That buffer is small, because
+// each write() carries only one layer's KV data from one engine step.
 Status NodeClient::write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                          const CallLimits& limits) {
   const auto write = [&](size_t, const Memories& from) {
@@ -179,12 +179,11 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   PutOutcome outcome = put_inline(request, blocks, limits);
   const auto left = std::ranges::find(outcome.statuses, Status::kOutOfSpace);
   if (left == outcome.statuses.end() || !limits.waits) return outcome;
-  // Some blocks did not fit, and the caller wants to wait for space. A single-message put cannot
-  // wait, so retry those blocks with separate reserve, write and commit requests.
+  // The node had no room for some blocks, and the caller is willing to wait. Retry those blocks
+  // with put_in_steps(), which can wait for free space.
   const auto first = static_cast<size_t>(left - outcome.statuses.begin());
   PutRequest again = slice(request, first, blocks.size());
-  // `after` identifies the prefix that the put appends to. The blocks just stored have extended
-  // that prefix, so the id is out of date.
+  // The first attempt may have made the stored prefix longer, so discard the prefix's old id.
   again.after.reset();
   const PutOutcome rest = put_in_steps(again, slice(blocks, first, blocks.size()), limits);
   for (size_t i = 0; i < rest.statuses.size(); ++i) {
@@ -197,8 +196,8 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   return outcome;
 }
 
-// Puts the blocks in one message. After a network failure, the client resends the message only if
-// the node confirms that it never arrived.
+// Sends a whole put as one message. After a network failure, the client resends the message only if
+// the node confirms that the first copy never arrived.
 PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blocks,
                                   const CallLimits& limits) {
   if (!request.is_confirmed()) return PutOutcome::all(blocks.size(), Status::kCancelled);
@@ -337,7 +336,7 @@ PutOutcome NodeClient::commit_by(const CallLimits& limits, RemoteGrants& grants,
   if (deadline < wait.deadline) {
     wait.deadline = std::max(deadline, monotonic_now()) + timing.call.late_commit;
   } else if (end > 0 && deadline != kNever) {
-    // The caller's deadline is later than the default timeout, so use the caller's.
+    // The caller allows more time than the default timeout, so wait until the caller's deadline.
     wait = reply_wait(limits);
   }
   wire::PutDone done;
@@ -362,8 +361,8 @@ PutOutcome NodeClient::finish_put(RemoteGrants& grants, size_t end, Io io, wire:
     outcome.message = "the node no longer knows this put: it was restarted, or has aborted the put";
   } else {
     for (size_t i = 0; i < done.statuses.size(); ++i) {
-      // The client sends no checksums for a block that it did not finish writing, so the node calls
-      // that block corrupt. Report the block as cancelled instead.
+      // A partly written block has no checksums, so it looks corrupt to the node. In fact its write
+      // was cancelled, so correct the status.
       if (done.statuses[i] == Status::kCorrupt && grants.items[i].written().empty())
         done.statuses[i] = Status::kCancelled;
     }
@@ -414,8 +413,7 @@ std::vector<bool> NodeClient::exists(std::span<const BlockKey> keys) {
   return {held.begin(), held.end()};
 }
 
-// Works like exists(), but also fetches the namespace's current version by sending an empty Match
-// request.
+// Returns which of the keys exist. The same round trip fetches the namespace's current version.
 std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
   wire::Held held;
   wire::Matched matched;
@@ -528,7 +526,7 @@ std::shared_ptr<RemoteLeases> NodeClient::lease(std::span<const BlockKey> keys, 
 
 std::shared_ptr<LeaseBatch> NodeClient::lookup(std::span<const BlockKey> keys, size_t skip,
                                                bool run) {
-  // After a match that found nothing, there are no keys to lease, so no request is sent.
+  // There are no keys to look up, so skip the request to the node.
   if (skip == keys.size()) return leases_of({}, 0);
   Io failed = Io::kDone;
   // Errors are ignored: if the node does not answer, the caller sees a cache miss.
@@ -585,7 +583,7 @@ std::vector<Status> NodeClient::verify(LeaseBatch& batch) {
 
 Id NodeClient::ticket(LeaseBatch& batch, const Id& name) {
   const auto& leases = static_cast<RemoteLeases&>(batch);
-  // These leases ended with an earlier session, so they cannot be passed to another process.
+  // If the client has started a new session since it took the leases, they are no longer valid.
   if (leases.incarnation != session_->incarnation()) return {};
   return request<wire::TicketIs>(wire::Ticket{{leases.id}, name}, true).ticket;
 }
@@ -608,8 +606,8 @@ void NodeClient::complain(const RemoteLeases& leases, size_t item) {
 size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
   if (operation == KeyOperation::kPin) return pin_for(keys, {});
-  // Background prefetching from SSD needs wire version 5, because older nodes cannot limit its
-  // rate. On an older node, only count the stored blocks.
+  // Nodes older than wire version 5 cannot throttle a background prefetch from SSD. For such a
+  // node, skip the prefetch and just return how many of the blocks exist.
   if (operation == KeyOperation::kPrefetchLater && session_->wire_version() < 5)
     return static_cast<size_t>(std::ranges::count(exists(keys), true));
   if (operation != KeyOperation::kUnpin && operation != KeyOperation::kUnpinOwn)
@@ -658,7 +656,8 @@ Removed NodeClient::remove(KeySpan keys) {
 
 wire::Applied NodeClient::try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation,
                                     PinLimit limit) {
-  // Only a touch is retried after a lost reply. A pin, unpin or removal could take effect twice.
+  // A retry could apply the operation twice. That is harmless for a touch, but not for a pin, unpin
+  // or removal.
   const bool retry = operation == KeyOperation::kTouch;
   wire::Apply message{static_cast<uint8_t>(operation), {keys.begin(), keys.end()}};
   message.wait_ns = ssd_wait(session_->default_wait());

@@ -1,8 +1,8 @@
 // NodeClient is the Transport to one node in another process. It sends the protocol's messages, and
 // a DataPath moves the block bytes.
 //
-// Most calls without CallLimits time out after ClientOptions::timeout. If the node does not answer,
-// a method either returns a failure or throws system_error.
+// The default timeout for most methods is ClientOptions::timeout. If the node does not answer, some
+// methods return a failure and others throw system_error.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -20,8 +20,8 @@ namespace kvstore {
 
 class NodeClient;
 
-// Reserved slots and leases belong to one session, and become invalid if a reconnection starts a
-// new one. To detect this, both structs below store their session's number in `incarnation`.
+// Reservations and leases are valid only in the session that created them. In the two structs
+// below, `incarnation` identifies that session.
 struct RemoteGrants : GrantBatch {
   uint64_t incarnation = 0;
 };
@@ -48,7 +48,7 @@ class DataPath {
   }
   virtual PutOutcome put(const PutRequest& request, const Memories& blocks,
                          const CallLimits& limits);
-  // Saves a round trip by sending the blocks before the node has confirmed that it has room.
+  // Sends the blocks without first waiting for the node to reserve space, which saves a round trip.
   // Returns nullopt if the caller must do a normal put instead.
   virtual std::optional<PutOutcome> put_unasked(const PutRequest&, const Memories&,
                                                 const CallLimits&) {
@@ -63,8 +63,8 @@ class DataPath {
                          const CallLimits& limits);
   virtual GetOutcome read(const RemoteLeases& leases, size_t first, const Memories& blocks,
                           ByteRange range, const CallLimits& limits) = 0;
-  // Returns whether read() can fetch a strided range (evenly spaced pieces of a block) in one call.
-  // REQUIRES: the range is aligned to checksum boundaries.
+  // Returns whether a single read() can fetch several evenly spaced pieces of a block.
+  // REQUIRES: the pieces are aligned to the block's checksum boundaries.
   virtual bool reads_strides(const RemoteLeases&, ByteRange) const { return false; }
   // Checks in shared memory whether the leased blocks are still in place. Returns nullopt if memory
   // is not shared; the caller must then ask the node.
@@ -143,8 +143,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override;
   std::vector<Status> verify(LeaseBatch& leases) override;
   Id ticket(LeaseBatch& leases) override { return ticket(leases, {}); }
-  // Creates a ticket, an id that lets another process use the leases. The caller may propose the id
-  // in `name`. A node with wire version 1 ignores the proposal.
+  // Returns an id (a ticket) with which another process can use these leases. From wire version 2
+  // on, the caller can suggest the id by passing `name`.
   Id ticket(LeaseBatch& leases, const Id& name);
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
@@ -158,8 +158,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
     require_handshake();
     throw_not_a_cluster();
   }
-  // Asks the node to apply an operation to the keys, for example to remove them. The caller must
-  // check `lasts` in the reply: false means that a node restart could undo the change.
+  // Asks the node to apply an operation, such as a removal, to the keys. The caller must check the
+  // reply's `lasts` flag. If that flag is false, a node restart could undo the operation.
   wire::Applied try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation = nullptr,
                           PinLimit limit = {});
   size_t pin_for(KeySpan keys, PinLimit limit) override;
@@ -172,8 +172,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   // Returns an empty reply if the node does not answer.
   wire::Chained chain(wire::Chain message, const CallLimits& limits);
   uint32_t clear(uint32_t to) override;
-  // Nodes use a counter to detect overwrites that they missed while offline. This method raises the
-  // node's counter to at least `to`, and returns the new value.
+  // Raises the node's upsert counter to at least `to`, and returns the new value. This counter lets
+  // a node detect that values were overwritten while it was offline.
   uint32_t raise_upsert_counter(uint32_t to);
   std::vector<Listed> list() override;
   UsageReport usage() override;
@@ -211,16 +211,16 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   void complain(const RemoteLeases& leases, size_t item);
 
  private:
-  // The data path can change after a reconnection, since each handshake decides whether memory is
-  // shared.
+  // Returns the DataPath in use: shared memory or the network. The result can change after a
+  // reconnection.
   DataPath& path() const { return session_->shares_memory() ? *shm_path_ : *network_path_; }
   DataPath& path_for(const Memories& blocks) const;
   bool must_stage(const Memories& blocks, ByteRange range);
   template <class Answer, class Message>
   Answer request(const Message& message, bool retry, Nanos timeout = 0,
                  uint64_t* incarnation = nullptr);
-  // Forces the first handshake, which shows whether the server is a node or a master. Throws if no
-  // server answers.
+  // Connects to the server if the client has never done so. After that, the client knows whether
+  // the server is a node or a master. Throws if the server does not answer.
   void require_handshake() {
     if (!session_->handshake_done()) usage();
   }
@@ -238,8 +238,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   const std::unique_ptr<DataPath> shm_path_;
   const std::unique_ptr<DataPath> network_path_;
   Loans loans_;
-  // A pin with a time limit outlives its session. The node stores this id with the pin, so that the
-  // client can still release the pin after reconnecting.
+  // The client tags its time-limited pins with this random id, so that it can still release them
+  // after reconnecting.
   const uint64_t pin_owner_ = random_id().low | 1;
   SessionPins pins_;  // In a cluster, pins_ stays empty because ClusterClient tracks the pins.
   std::atomic<uint64_t> views_{0};  // views_ counts the open leases of zero-copy views.
@@ -273,8 +273,8 @@ wire::HitStatsReply ask_hit_stats(NodeSession& session);
 
 Status status_of(Io io);
 wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwise);
-// Returns how long a node may wait for its SSD: three quarters of the remaining time, which leaves
-// a quarter for sending the reply.
+// Returns how long a node may wait for its SSD. The SSD gets 75% of the time until the deadline,
+// and the rest is left for sending the reply.
 inline Nanos ssd_wait(const Deadline& wait) {
   return std::max<Nanos>(0, wait.deadline - monotonic_now()) / 4 * 3;
 }

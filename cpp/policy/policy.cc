@@ -38,8 +38,8 @@ Policy::Anchor* Policy::anchor_of(Stamp stamp) {
   return &anchors_[mix(stamp >> kDepthBits) % kAnchors];
 }
 
-// Finds where a block belongs in a list sorted by access time. Returns its neighbour on the newer
-// side, or kNone if the block would be the newest.
+// Finds where to insert a block into a list that is sorted by access time. Returns the id of the
+// next newer block, or kNone if there is none.
 uint32_t Policy::place_before(const List& list, Stamp wanted) const {
   const auto at = [this](uint32_t id) { return order(nodes_[id].stamp); };
   if (list.newest == kNone || at(list.newest) <= wanted) return kNone;
@@ -50,8 +50,8 @@ uint32_t Policy::place_before(const List& list, Stamp wanted) const {
     while (at(nodes_[next].older) > wanted) next = nodes_[next].older;
     return next;
   }
-  // Search from both ends at once. The search is usually short, because concurrent requests have
-  // similar access times.
+  // Search from both ends of the list at once. The search is usually short, because concurrent
+  // requests insert their blocks only slightly out of order.
   uint32_t from_new = list.newest;
   uint32_t from_old = list.oldest;
   while (true) {

@@ -1,7 +1,7 @@
 // A Policy orders block ids for eviction. It only proposes victims; node/evictor.h evicts them.
 //
-// A Stamp is a block's last-access time. Its low bits break ties between the blocks of one prompt,
-// so that the prompt is evicted from its end.
+// A Stamp is a block's last-access time. Within one prompt, later blocks get slightly older stamps,
+// so that they are evicted first.
 //
 // Every eviction policy keeps its blocks in one or more lists, sorted by last access. The policies
 // differ in which list a block joins, and in which list they evict from first.
@@ -14,7 +14,7 @@
 // The lfu policy has one list per access count, and evicts the least used blocks first.
 //
 // The length_aware policy is like lfu, but evicts the ends of long prompts sooner. It is only for
-// experiments, because it tends to evict the very prompt that is being stored.
+// experiments, because it often evicts a prompt's blocks while that prompt is still being stored.
 //
 // The adaptive policy marks blocks as "retain" or "evict first" (plan.h). A node uses these marks
 // to divide its blocks among three LRU lists (eviction/planned_order.h).
@@ -38,13 +38,15 @@ inline Stamp make_stamp(uint64_t batch, size_t depth) {
   return (batch << kDepthBits) | (((Stamp{1} << kDepthBits) - 1) - depth);
 }
 inline constexpr Stamp kNoStamp = UINT64_MAX;
-// The length_aware policy evicts the ends of long prompts sooner. It treats each block of a prompt
-// as 100 requests older than the block before it.
+// The length_aware policy makes a prompt's later blocks look older, so that they are evicted
+// sooner. Age is counted in requests: block 1 gets 100 added to its age, block 2 gets 200, and so
+// on.
 inline constexpr uint64_t kBatchesPerBlock = 100;
-// A cluster measures age in microseconds instead of requests, so it uses this value (0.1 s) in
-// place of kBatchesPerBlock.
+// This constant replaces kBatchesPerBlock in a cluster, where the LRU clock counts microseconds
+// instead of requests.
 inline constexpr uint64_t kClockedBatchesPerBlock = 100'000;
-// The LRU clock starts well above zero, so that the length_aware policy can subtract from it.
+// The length_aware policy backdates access times. The LRU clock starts at this high value so that
+// those times cannot go below zero.
 inline constexpr uint64_t kFirstBatch = kBatchesPerBlock << kDepthBits;
 
 enum class PolicyKind : uint8_t { kLru, kTwoQueues, kLfu, kLengthAware, kAdaptive };
@@ -83,8 +85,8 @@ class Policy {
   explicit Policy(PolicyRule& rule)
       : rule_(rule), num_lists_(rule.num_lists()), lists_((kNumClasses + 1) * num_lists_) {}
 
-  // Adds a block. `name` is the hash of its key. Set `returns` if the block is being reused, for
-  // example after a read from SSD.
+  // Adds a block. `name` is the hash of its key. The flag `returns` means that the block is coming
+  // back into the cache, for example from SSD.
   void insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t name, bool returns);
   // Updates a block's last-access time. The `used` flag says whether the access counts as a cache
   // hit.
@@ -92,7 +94,7 @@ class Policy {
   void erase(uint32_t id, SizeClass size_class);
   // Makes a block evictable again after erase(). Unlike insert(), this keeps its access count.
   void put_back(uint32_t id, SizeClass size_class, Stamp stamp, bool used);
-  // Chooses which LRU list put_back() will add the block to. Call erase() on the block first.
+  // Assigns a block to another LRU list. Call erase() before this method, and put_back() after it.
   void set_list(uint32_t id, unsigned list) { list_numbers_[id] = static_cast<uint8_t>(list); }
   unsigned list_number(uint32_t id) const { return list_numbers_[id]; }
   // Remembers an evicted block, so that the 2q policy can recognise it in a later put. Call erase()
@@ -130,8 +132,8 @@ class Policy {
   bool rises(uint32_t id, bool used) const {
     return used && list_numbers_[id] + 1U < num_lists_ && !rule_.planned;
   }
-  // A new block can inherit its prompt's old access time (node/registered_prefixes.h), and then
-  // belongs deep inside the LRU list. An Anchor remembers that place, to avoid a long search.
+  // An Anchor is a bookmark in an LRU list. It marks where a long prompt's blocks are, so that the
+  // prompt's next block can be inserted there without a long search.
   struct Anchor {
     uint32_t id = kNone;
     const List* list = nullptr;
@@ -144,15 +146,15 @@ class Policy {
 
   PolicyRule& rule_;
   const unsigned num_lists_;
-  std::vector<Node> nodes_;            // The index is the block's id.
+  std::vector<Node> nodes_;            // `nodes_[i]` is the list entry of block i.
   std::vector<uint8_t> list_numbers_;  // Maps a block's id to the list that it is on.
   std::vector<List> lists_;
-  // This hash table maps a long prompt's access time to its most recently inserted block. A
-  // collision overwrites the older entry.
+  // This hash table holds one Anchor (a position in an LRU list) per long prompt. The key is the
+  // prompt's access time. A collision overwrites the older entry.
   std::vector<Anchor> anchors_;
   size_t size_ = 0;
-  // The 2q policy remembers the blocks that it evicted before their first hit. `gone_` maps their
-  // key hashes to sequence numbers.
+  // The 2q policy remembers blocks that were evicted without ever being hit. `gone_` records the
+  // order in which they were evicted, keyed by their hashes.
   std::unordered_map<uint64_t, int64_t> gone_;
   std::deque<std::pair<int64_t, uint64_t>> gone_in_order_;
 };

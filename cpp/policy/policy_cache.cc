@@ -41,8 +41,8 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
     ids_.emplace(names[depth], id);
     policy_.insert(id, kOnlyClass, stamp, names[depth], false);
   }
-  // Report the stored blocks to the adaptive policy. Go backwards, so that the prompt's last block
-  // is evicted first.
+  // Tell the adaptive policy that the prompt's blocks are stored. Start with the last block,
+  // because blocks that are reported earlier are evicted earlier.
   for (size_t depth = plan_ ? names.size() : 0; depth-- > 0;)
     set_hint(ids_.at(names[depth]), plan_->moved(key_of(names[depth]), true));
   while (ids_.size() > capacity_) evict(&used.evicted);

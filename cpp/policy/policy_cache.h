@@ -25,7 +25,7 @@ class PolicyCache final : public Plan::Store {
   }
 
   struct Used {
-    size_t hits = 0;                // Counts the leading blocks that were cached.
+    size_t hits = 0;                // `hits` is the length of the cached prefix, in blocks.
     std::vector<uint64_t> evicted;  // These blocks were evicted to get back within the capacity.
   };
   // Simulates one request: reads the cached prefix and puts the remaining blocks. `time` is in
@@ -54,10 +54,11 @@ class PolicyCache final : public Plan::Store {
   std::vector<uint64_t> names_;  // `names_[i]` is the key hash of block number i.
   std::vector<uint32_t> vacant_;
   static constexpr uint64_t kRetain = 1;
-  // `hints_[i]` says what the adaptive policy wants for block i. Zero means no preference, kRetain
-  // means "keep", and larger values mean "evict first".
+  // `hints_[i]` is the adaptive policy's advice for block i: 0 means no advice, 1 (kRetain) means
+  // "keep", and anything higher means "evict first".
   std::vector<uint64_t> hints_;
-  std::map<uint64_t, uint32_t> evict_first_;  // Maps a value in `hints_` back to its block.
+  // This map holds the ids of the blocks marked "evict first", in eviction order.
+  std::map<uint64_t, uint32_t> evict_first_;
   uint64_t last_hint_ = kRetain;
 };
 

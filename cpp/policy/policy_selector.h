@@ -1,8 +1,8 @@
 // PolicySelector switches eviction between the adaptive policy and LRU. It compares how many hits
 // each of them would get on the same prompts.
 //
-// The selector switches policies only when the inactive one is clearly ahead in hits (a CUSUM
-// test), because a small lead could be noise.
+// A small difference in hits between the two policies could be noise. The selector therefore waits
+// for a clear lead before it switches (a CUSUM test).
 //
 // PolicySelector is not thread-safe.
 #pragma once
@@ -26,8 +26,8 @@ class PolicySelector {
                recent_.gained * keep + prompt.gained};
     // Give LRU a small advantage in the comparison.
     const double surplus = prompt.gained - kGainMin * prompt.asked;
-    // The adaptive policy can look better than it is, because its mistakes cause misses only much
-    // later. To compensate, we charge it `due` hits for each new block.
+    // The adaptive policy can look better than it is, because a bad eviction causes a miss only
+    // much later. `due` is a penalty that makes up for this, in hits per new block.
     const double due =
         std::clamp(kDueShare * recent_.gained / (recent_.never_seen + 1), 0.0, kDueMax);
     const double evidence = is_active_ ? due * prompt.never_seen - surplus : surplus;
@@ -41,16 +41,16 @@ class PolicySelector {
   double gain() const { return recent_.asked == 0 ? 0 : recent_.gained / recent_.asked; }
 
  private:
-  // A policy takes over once its extra hits reach both 1/16 of the cache's capacity and four
-  // prompts' worth of blocks.
+  // A policy takes over once it has enough extra hits. They must add up to at least 1/16 of the
+  // cache's capacity, and to at least four whole prompts.
   static constexpr double kEnoughShare = 1.0 / 16, kEnoughPrompts = 4;
   static constexpr double kGainMin = 0.005, kDueShare = 0.25, kDueMax = 0.5;
-  // The moving average covers about 256 prompts, or enough prompts to fill the cache four times,
-  // whichever is more.
+  // These constants set the window of `recent_`. The window spans at least 256 prompts, and at
+  // least enough traffic to fill the cache four times.
   static constexpr double kRecentPrompts = 256, kRecentFills = 4;
   Blocks recent_;  // These totals decay exponentially, so they reflect recent prompts.
-  // These fields say how far the inactive policy is ahead of the active one. For example, 5 extra
-  // hits on a 10-block prompt add about 5 to `blocks_` and 0.5 to `prompts_`.
+  // These fields estimate how many hits the cache has lost by not switching policies. `blocks_`
+  // measures the loss in blocks, and `prompts_` measures it in whole prompts.
   double blocks_ = 0, prompts_ = 0;
   bool is_active_ = false;
 };

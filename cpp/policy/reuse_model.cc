@@ -11,11 +11,11 @@ namespace {
 // Blocks are counted in groups of similar age. Two groups merge once their ages are within about 6%
 // (1/16) of each other.
 constexpr Ticks kCohortShare = 16;
-// Hash collisions cause a few false reuses (ghosts.h). If fewer than 1 in 1000 accesses are reuses,
-// the model ignores them as noise.
+// A hash collision can make a new block look reused (ghosts.h). If fewer than 1 in 1000 blocks look
+// reused, the model assumes that there is no real reuse.
 constexpr double kNoiseShare = 1000;
-// An old block loses 20% of its value each time its age doubles. Without this bias towards LRU,
-// noise would decide between blocks of similar value.
+// This factor lowers an old block's score by 20% each time its age doubles. Blocks with similar
+// scores are then evicted in LRU order rather than at random.
 constexpr double kDiscountPerBin = 0.946;
 // The reuse rate in each bin of the age histogram is averaged with three bins on either side.
 constexpr unsigned kSmoothBins = 3;
@@ -35,7 +35,7 @@ void ReuseModel::join_wait(Class of, Ticks since, Ticks now) {
   if (classes_[of] == nullptr) return;
   std::vector<Cohort>& cohorts = classes_[of]->cohorts;
   if (cohorts.empty() || since < cohorts.front().since) cohorts.insert(cohorts.begin(), {since, 0});
-  // end_wait() subtracts from the number of blocks, so passing -1 adds one block.
+  // Add one block by asking end_wait() to remove -1 blocks.
   end_wait(of, since, now, -1, false);
   ++num_waits_;
 }
@@ -50,7 +50,8 @@ void ReuseModel::end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool
   if (reused) one.counts.reused[bin_of(now - since)] += static_cast<double>(blocks);
 }
 
-// Updates the age histogram with the time that these blocks have been idle since the last train().
+// Adds the idle time of a group of blocks to the statistics. Only the time since the last train()
+// is added.
 void ReuseModel::count_wait(OneClass& one, Ticks since, Ticks now, int64_t blocks) const {
   const Ticks from = std::max(since, trained_at_) - since, to = now - since;
   const unsigned first = bin_of(from), last = bin_of(to);
@@ -66,7 +67,8 @@ void ReuseModel::settle(OneClass& one, Ticks now) const {
   size_t kept = 0;
   for (const Cohort cohort : one.cohorts) {
     if (cohort.blocks <= 0) continue;
-    // Include the blocks that have not been reused yet. Otherwise the reuse rate would be too high.
+    // Count the idle time of blocks that are still waiting for a hit. Leaving them out would
+    // overestimate how often blocks are reused.
     count_wait(one, cohort.since, now, cohort.blocks);
     Cohort* const last = kept == 0 ? nullptr : &one.cohorts[kept - 1];
     if (last != nullptr && (cohort.since - last->since) * kCohortShare < now - cohort.since) {
@@ -106,12 +108,15 @@ ReuseModel::Bins ReuseModel::Counts::rates(const Bins& prior, double prior_block
   return result;
 }
 
-// Computes a block's expected hits per unit of time, for each possible age. It assumes that the
-// block will be evicted at the best moment.
+// For each block age, computes how many hits a block can be expected to get per unit of time in the
+// cache. The estimate assumes that the block is kept for the optimal length of time.
 ReuseModel::Densities ReuseModel::densities(const Bins& rates, Ticks late) {
   struct AgeRange {
-    // `hits` and `ticks` are a block's expected hits and idle time in this age range. `worth` is
-    // like `hits`, but gives late hits less weight.
+    // `hits` is the chance that a block gets a hit within this age range.
+    //
+    // `worth` is the chance of a hit, discounted if the hit comes late.
+    //
+    // `ticks` is how long a block is expected to stay idle within this age range.
     double hits, worth, ticks;
   };
   std::array<AgeRange, kBins> later;

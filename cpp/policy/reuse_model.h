@@ -4,7 +4,7 @@
 //
 // Blocks from similar prompts form a *class*. Each class has its own statistics.
 //
-// A *wait* is the time between two accesses of a block, even if the block is evicted in between.
+// A *wait* is the time from one access of a block to the next. Eviction does not end a wait.
 //
 // The *reuse rate* is the number of reuses divided by the total idle time (a hazard rate). It is
 // computed separately for each block age.
@@ -28,18 +28,19 @@ class ReuseModel {
  public:
   using Class = uint8_t;
   static constexpr unsigned kClasses = 128;
-  // A rare class of blocks has too few samples to learn from. Related classes therefore share their
-  // samples, in groups of six.
+  // The model sorts blocks into classes, and some classes have too few samples to learn from. Each
+  // group of six related classes therefore pools its samples.
   static constexpr unsigned kGroupClasses = 6;
 
   // Records that some blocks were accessed at time `since`, and starts measuring their idle time.
   // REQUIRES: `since` never decreases from one call to the next.
   void begin_wait(Class of, Ticks since, int64_t blocks);
-  // Starts tracking a new block of an existing prompt. `since` is that prompt's access time.
+  // Starts tracking a block that was appended to a known prompt. The block inherits the prompt's
+  // access time, which is passed in `since`.
   void join_wait(Class of, Ticks since, Ticks now);
   void end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool reused);
-  // Updates the predictions, then multiplies all counts by `keep` so that old traffic fades out.
-  // `late` is the age at which blocks start to lose value.
+  // Updates the model's predictions. All counts are then multiplied by the factor `keep`, so that
+  // old traffic fades out. Blocks that are older than the age `late` get a lower score.
   void train(Ticks now, double prior_blocks, double keep, Ticks late);
   float density(Class of, Ticks age) const {
     return (classes_[of] != nullptr && classes_[of]->trained ? classes_[of]->density
@@ -65,12 +66,12 @@ class ReuseModel {
   struct Counts {
     Bins reused{}, waited{};
     void add(const Counts& other);
-    // Estimates the reuse rate at each block age. `prior` is the initial guess, and has the weight
-    // of `prior_blocks` samples.
+    // Estimates how often blocks of each age are reused. The measurements are blended with an
+    // initial guess, `prior`. `prior_blocks` says how many samples that guess is worth.
     Bins rates(const Bins& prior, double prior_blocks) const;
   };
-  // The model does not track single blocks. A Cohort counts all blocks that were last accessed at
-  // about the same time, from `since` until the next cohort starts.
+  // A Cohort is a group of blocks that were last accessed at about the same time. The model tracks
+  // these groups instead of single blocks.
   struct Cohort {
     Ticks since;
     int64_t blocks;
@@ -78,8 +79,8 @@ class ReuseModel {
   struct OneClass {
     std::vector<Cohort> cohorts;  // The oldest cohort comes first.
     Counts counts;
-    // `crossing` records how many blocks stayed idle through each age bin. It is a difference
-    // array, so updating a range of bins takes only two writes.
+    // `crossing` is a histogram of the ages that idle blocks have passed through. Each bin stores
+    // its difference from the previous bin, which makes it cheap to update a range of bins.
     Bins crossing{};
     Densities density{};
     bool trained = false;

@@ -206,8 +206,8 @@ std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& 
     if (disks == nullptr && options.dead_disks.empty()) raise_error("DiskUnavailable", error);
     if (disks != nullptr) tier = std::make_unique<SsdTier>(std::move(disks));
   }
-  // Take over the blocks that the previous process left in memory. The disks are opened first, so
-  // that these blocks survive a disk error.
+  // Take over the blocks that the previous node process left in memory. Do this only after the
+  // disks have opened. Otherwise a disk error would abort the startup and lose those blocks.
   if (!claim_pool.is_none()) options.kept_pool = claim_pool().cast<std::vector<int>>();
   std::shared_ptr<Node> node;
   try {
@@ -297,7 +297,8 @@ void Store::finish_close() {
   // and the transfers have been cancelled.
   without_gil_if(true, [&] {
     while (calls_.load() > 0 || transfers_->num_unfinished() > 0) {
-      // Stop waiting on Ctrl-C. If a call is still running, it will close the store on return.
+      // If the user presses Ctrl-C, stop waiting. Any call that is still running will finish
+      // closing the store when it returns.
       if (Interrupt::look()) return finished_.store(false);
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
     }
@@ -306,8 +307,8 @@ void Store::finish_close() {
     // The memory pool is freed once no other store or zero-copy view refers to the node.
     node_.reset();
   });
-  // The remaining transfers would keep this store alive. Free them last, because that may run
-  // Python finalizers.
+  // Free the transfers whose results were never collected, since they hold references to this
+  // store. This step comes last because it may run Python finalizers.
   if (finished_.load()) const auto uncollected = std::exchange(lent_, {});
 }
 

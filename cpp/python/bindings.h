@@ -79,7 +79,7 @@ class Interruptible final : public Interrupt {
   }
 
   Interrupt* const outer_;
-  PyThreadState* state_ = nullptr;  // The thread state is set only while the GIL is released.
+  PyThreadState* state_ = nullptr;  // `state_` saves Python's thread state during a blocking call.
   Nanos next_ = 0;
 };
 
@@ -136,7 +136,8 @@ std::vector<BlockKey> to_keys(const pybind11::buffer& keys, size_t most = kBatch
 inline Nanos deadline_after(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
 // Validates the arguments of a prefix match, and returns its keys.
 std::vector<BlockKey> keys_to_match(const pybind11::buffer& keys, size_t skip, uint16_t ranks);
-// Runs a prefix match, or returns nullopt if the server cannot be reached. The GIL is not needed.
+// Looks up a prefix. Returns nullopt if the server cannot be reached. The caller need not hold the
+// GIL.
 std::optional<Matched> match_or_not(const TransportChoice& choice,
                                     const std::vector<BlockKey>& keys, size_t skip, uint16_t ranks,
                                     bool throw_refusal);
@@ -194,10 +195,12 @@ class Store {
 
   // A Store method holds a Call while it runs, which makes close() wait for the method to return.
   //
-  // A Python finalizer may call close() in the middle of another Store method, on the same thread.
-  // Waiting for that method would deadlock, so ~Call() finishes closing the store instead.
+  // A Python finalizer may interrupt a Store method and call close() on the same thread. close()
+  // cannot wait for that method without deadlocking, so the store is closed when the method
+  // returns.
   //
-  // Creating a Call raises StoreClosed after close(), and ForkedStore in a forked child.
+  // The constructor raises StoreClosed if the store is closed. In a forked child, it raises
+  // ForkedStore.
   class Call {
    public:
     explicit Call(Store& store, bool interruptible = true);
@@ -208,8 +211,10 @@ class Store {
     Endpoint* operator->() const { return &current(); }
     Transport& current() const { return store_.choice_->current(); }
     const std::shared_ptr<TransportChoice>& choice() const { return store_.choice_; }
-    // Calls `work` with the store's client. If the server turns out to be a master, run() retries
-    // with the cluster client. A store's first request should therefore go through run().
+    // Passes the store's client to the `work` callback.
+    //
+    // A new store does not know whether its server is a node or a master, so its first request must
+    // use run(). If the server is a master, run() repeats the request with a cluster client.
     template <class Work>
     auto run(bool releases_gil, const Work& work) const {
       return without_gil_if(releases_gil, [&] { return store_.choice_->call(work); });
@@ -275,8 +280,8 @@ class Store {
 
   // Returns the in-process node. Raises InvalidArgument if the store uses a remote server.
   std::shared_ptr<Node> node();
-  // Returns the deadline and cancellation flag for a call. With a timeout of zero, the call has no
-  // deadline, but does not wait for free space.
+  // Returns the deadline and cancellation flag for a call. A timeout of zero has two effects: the
+  // call has no deadline, and a put does not wait for free space.
   CallLimits limits_for(int64_t timeout_ns) const;
   // Returns whether a call that copies this many bytes should release the GIL.
   bool should_release_gil(uint64_t bytes) const { return bytes >= kShortCopyBytes || !quick_; }
@@ -286,7 +291,7 @@ class Store {
   pid_t pid() const { return pid_; }
   bool closed() const { return closed_.load(); }
   const std::string& transport_name() {
-    // Refresh the name, because a store switches transports if its server proves to be a master.
+    // The transport can change when the store first reaches its server, so read the name again.
     if (!closed_.load()) transport_name_ = choice_->current().name();
     return transport_name_;
   }

@@ -178,7 +178,7 @@ bool Exports::hold_buffer(py::handle object, int flags) {
 }
 
 void Exports::release() {
-  // Empty both member lists first, because freeing a Python object may re-enter release().
+  // Freeing a Python object may call release() again, so move the lists into local variables first.
   const auto objects = std::exchange(objects_, {});
   auto buffers = std::exchange(buffers_, {});
   for (Py_buffer& buffer : buffers) PyBuffer_Release(&buffer);

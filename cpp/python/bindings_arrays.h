@@ -24,8 +24,8 @@ namespace kvstore {
 // Returns repr(value), truncated for use in an error message.
 std::string show(pybind11::handle value);
 
-// ArrayView describes an array's memory. ArrayReader guarantees that its size and its address span
-// fit in int64_t.
+// ArrayView describes an array's memory. The array's size and all byte offsets within the array fit
+// in int64_t (ArrayReader checks this).
 struct ArrayView {
   uintptr_t data = 0;
   uint64_t item_bytes = 0;

@@ -56,8 +56,8 @@ std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Tra
   return transfer;
 }
 
-// Stops tracking a transfer, and returns its Python objects. The caller must keep them until it has
-// finished updating the store, because freeing them may run finalizers.
+// Stops tracking a transfer, and returns its Python objects. Freeing those objects may run
+// finalizers, so the caller must finish updating the store first.
 Store::Held Store::take_back(uint64_t id) {
   const auto at = lent_.find(id);
   if (at == lent_.end()) return {};

@@ -24,8 +24,8 @@ class DeviceArrays {
 
  private:
   const Device* device_ = nullptr;
-  // These arrays tell us which CUDA streams to wait for. One torch tensor is enough, because all
-  // tensors use torch's current stream.
+  // A transfer must wait for the CUDA streams of these arrays. The list needs only one torch
+  // tensor, because all torch tensors share the current stream.
   std::vector<pybind11::object> arrays_;
 };
 

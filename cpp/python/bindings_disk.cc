@@ -59,8 +59,8 @@ std::vector<std::string> folders(Node& node) {
   return opened;
 }
 
-// Decides which SSDs keep their blocks after a restart. Returns one tuple per disk: (decision,
-// journal index or None, batch size for restore()).
+// Decides which SSDs keep their blocks after a restart. For each SSD, it returns the decision, the
+// index of the SSD's journal (or None), and the batch size to use with restore().
 py::list begin_restore(Node& node, const std::vector<std::optional<JournalTable>>& heads) {
   if (heads.size() != ssd_of(node).size())
     raise_error("InvalidArgument", "give one table per disk");
@@ -72,8 +72,10 @@ py::list begin_restore(Node& node, const std::vector<std::optional<JournalTable>
   return outcomes;
 }
 
-// Restores the blocks in the given disk regions. Pass the regions in whole batches: if
-// begin_restore() returned a batch size of 8, pass regions 0 to 7 together.
+// Restores the blocks in some regions of a disk.
+//
+// The caller must pass disk regions in whole batches, for example regions 0 to 7 if the batch size
+// is 8. begin_restore() returns the batch size.
 void restore(Node& node, size_t disk, const std::map<std::string, py::buffer>& given) {
   if (disk >= ssd_of(node).size()) raise_error("InvalidArgument", "there is no such disk");
   std::vector<py::buffer_info> views;

@@ -24,8 +24,8 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// The GIL is released for inputs of at least these sizes (about 50 us of work). For smaller inputs
-// it is not worth it, because getting the GIL back can take 5 ms.
+// Inputs of these sizes take about 50 us to hash or checksum. We keep the GIL for smaller inputs,
+// because reacquiring it can take 5 ms.
 constexpr size_t kLongHashBytes = size_t{64} << 10;
 constexpr size_t kLongChecksumBytes = size_t{1} << 20;
 
