@@ -20,7 +20,7 @@ void report_failure(const Removal& removal, NodeSession& master) {
   master.queue_counters(std::move(client_counters), false);
 }
 
-// Reads the keys' values from one node, stopping at the first that is missing or unreadable.
+// Reads the value of each key from one node. Stops at the first value that cannot be read.
 std::vector<std::vector<uint8_t>> values_at(NodeClient& client, KeySpan keys) try {
   const auto leases = client.lookup(keys, 0, true);
   std::vector<std::vector<uint8_t>> values;
@@ -69,8 +69,8 @@ size_t AllNodes::unpin(KeySpan keys) {
   return ended.count;
 }
 
-// Applies the operation on every node, and counts the distinct keys that it changed. The count is
-// an estimate if a node is older than wire version 4, because such a node reports only a total.
+// Applies the operation on every node, and counts the keys that it changed. The count is exact only
+// if all nodes support wire version 4.
 Removed AllNodes::apply(Removal::Kind kind, KeyOperation operation, KeySpan keys) {
   std::unordered_set<BlockKey, HashKey> indexed;
   const bool any_older = std::ranges::any_of(
@@ -107,8 +107,8 @@ Removed AllNodes::apply(Removal::Kind kind, KeyOperation operation, KeySpan keys
   return removed;
 }
 
-// Clears the namespace by raising its version. The master picks one new version for all nodes. If a
-// restarted master picks too low a version, the client asks again.
+// Clears the namespace by raising its version on every node. The master picks the new version. If
+// some node already has a higher one, the client asks the master to pick again.
 uint32_t AllNodes::clear() {
   wire::Cleared next;
   std::mutex mutex;
@@ -116,8 +116,7 @@ uint32_t AllNodes::clear() {
   do {
     NodeSession& master = map_.master();
     const Deadline wait = master.default_wait();
-    // Send a request with a short timeout first. If the master hangs, this reveals the problem
-    // while there is still time to try another master.
+    // Probe the master with a short timeout first, so that there is time to fail over if it hangs.
     map_.refresh(wait);
     for (Io io; (io = master.ask(wire::Clear{newest + 1}, &next, wait, true)) != Io::kDone;) {
       const std::string why =
@@ -191,8 +190,8 @@ uint64_t AllNodes::run(Removal::Kind kind, KeySpan keys, const char* consequence
   }
 }
 
-// Calls the nodes in parallel. If a node is not connected, keeps trying to connect up to the given
-// deadline.
+// Sends a request to all the given nodes in parallel. `until` is the deadline for connecting to
+// them.
 std::vector<Answer> AllNodes::call_each(const ClusterMap::Members& members, Nanos until,
                                         bool waits_for_suspects, const Call& call) {
   std::vector<Answer> answers(members.size());
@@ -239,8 +238,7 @@ wire::Located AllNodes::settled_list(KeySpan keys) {
   }
 }
 
-// Asks the master whether any of the keys is stored. If none is, the answer is cached for the put
-// that follows.
+// Starts an upsert by asking the master whether any of the keys is already stored.
 AllNodes::Look AllNodes::look(KeySpan keys) {
   const wire::Located located = settled_list(keys);
   const bool any_held = !located.settled || std::ranges::any_of(located.runs, [](const auto& run) {
@@ -282,7 +280,7 @@ bool AllNodes::raise_counter(uint64_t list) {
 
 std::vector<bool> AllNodes::disputed(KeySpan keys, std::optional<uint64_t> reached) {
   const ClusterMap::Members members = map_.members();
-  // The keys may be stored by now, so drop the cache entries that list them as missing.
+  // The location cache may still list these keys as missing, although they have just been written.
   for (const BlockKey& key : keys) {
     if (map_.cached(key) == ClusterMap::kNobody) map_.remember(key, ClusterMap::kUnknown);
   }
@@ -304,8 +302,8 @@ std::vector<bool> AllNodes::disputed(KeySpan keys, std::optional<uint64_t> reach
   for (size_t i = 0; i < members.size(); ++i) {
     if (answers[i].result == Answer::kApplied) answered += members[i]->node.epoch;
   }
-  // If the set of nodes has changed, we could overlook a conflicting value. To be safe, report a
-  // conflict for every key.
+  // A node has joined or dropped out during the upsert, so we cannot compare all replicas. To be
+  // safe, report a conflict for every key.
   if (answered != reached.value_or(all)) return std::vector<bool>(keys.size(), true);
   std::map<size_t, std::vector<uint8_t>> first;
   for (const auto& [client, here] : held) {

@@ -26,12 +26,11 @@ class AllNodes {
   };
   Look look(KeySpan keys);
   void check() { apply(Removal::Kind::kRemove, KeyOperation::kRemove, {}); }
-  // Announces an upsert by raising a counter on every online node. When an offline node returns,
-  // its lower count shows that it missed the upsert.
-  // Returns false if the node list has changed since look().
+  // Raises a counter on every online node, so that offline nodes can later tell that they missed an
+  // upsert. Returns false if the cluster's node list has changed.
   bool raise_counter(uint64_t list);
-  // Two clients that overwrite a key at the same time may leave different values on different
-  // nodes. Returns, for each key, whether this may have happened.
+  // Returns true for each key whose replicas may differ. Replicas can differ when two clients
+  // overwrite a key at the same time.
   std::vector<bool> disputed(KeySpan keys, std::optional<uint64_t> reached);
 
  private:
@@ -46,7 +45,7 @@ class AllNodes {
   wire::Located settled_list(KeySpan keys);
 
   ClusterMap& map_;
-  SessionPins& pins_;  // Removing a block also drops this client's pins on it.
+  SessionPins& pins_;  // `pins_` tracks the blocks that this client has pinned.
   std::atomic<uint64_t> counter_raised_on_{0};
 };
 

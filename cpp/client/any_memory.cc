@@ -38,7 +38,8 @@ Status call_on_gpu(Endpoint& transport, std::vector<BlockMemory> blocks, const D
   call.set_engine_wait(
       [&](bool* waited, std::string* why) { return wait_for_streams(gpu, limits, waited, why); });
   for (BlockMemory& block : blocks) block.set_gpu(&call);
-  // When saving, wait for the engine's CUDA streams now. Waiting later would tie up pool memory.
+  // A save waits for the engine's CUDA streams before it reserves pool memory, so that the memory
+  // does not sit idle.
   if (flow == GpuFlow::kToGpu || call.await_engine()) move(blocks);
   *error = call.error();
   return call.gave_up();

@@ -1,4 +1,5 @@
-// The Python bindings call these functions to put and get blocks in host or GPU memory.
+// This file implements put and get for the Python bindings. The caller's blocks may be in host or
+// GPU memory.
 //
 // GPU copies must wait for the engine's CUDA streams. A save waits before it starts. A load starts
 // fetching at once, and waits only before its first copy to the GPU.

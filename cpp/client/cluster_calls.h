@@ -11,8 +11,8 @@ namespace kvstore {
 inline constexpr const char* kNoNodeAnswers =
     "no node of the cluster answers; kvstore stat shows them, kvstore node --master adds one";
 
-// Returns the time limits for a request to one node. If the `others` flag is set, this node gets
-// only half of the remaining time, so that there is time left to try another node.
+// Returns the time limits for a request to one node. If there are other nodes to fall back on, this
+// node gets only half of the remaining time.
 inline CallLimits share_of_time(CallLimits limits, bool others) {
   const Nanos now = monotonic_now();
   if (others && limits.deadline != kNever) {

@@ -63,8 +63,8 @@ uint64_t ClusterClient::pool_bytes() {
   return most == 0 ? UINT64_MAX : most;
 }
 
-// Asks each node on this host whether it holds the keys in DRAM or on SSD, and merges the answers.
-// A node that is unreachable or too old for this request counts as empty.
+// Asks the nodes on this host which of the keys they hold, and in which tier. Nodes that cannot
+// answer are skipped.
 wire::Watched ClusterClient::watch(Keys keys) {
   constexpr auto kMemory = static_cast<uint8_t>(TierKind::kMemory);
   map_.require_known(map_.match_wait(), "nothing can be watched");
@@ -88,8 +88,8 @@ wire::Watched ClusterClient::watch(Keys keys) {
     }
   }
   if (watched_.exchange(epochs) == epochs) return sum;
-  // A node has appeared or disappeared since the last call, so the caller must query all its keys
-  // again.
+  // The set of local nodes has changed, so earlier results may be wrong. Tell the caller to query
+  // all its keys again.
   sum.resync = true;
   if (!failure.empty())
     add_notice("warning",
@@ -101,7 +101,7 @@ wire::Watched ClusterClient::watch(Keys keys) {
 // affected.
 size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
-  // If a node does not answer the unpin, its blocks may stay pinned until this client disconnects.
+  // An unreachable node may keep the blocks pinned until this client disconnects.
   if (operation == KeyOperation::kUnpinOwn) return pins_.end(keys, false).count;
   if (operation == KeyOperation::kUnpin) {
     const SessionPins::Unpinned own = pins_.end(keys, false);
@@ -117,7 +117,7 @@ size_t ClusterClient::apply_at_holders(KeyOperation operation, Keys keys, PinLim
   map_.require_known(wait, "nothing was changed");
   for (Run& run : map_.locate_all(keys, wait)) {
     if (run.holders.empty()) run.holders = std::move(run.late);
-    // A get reads only one replica, so prefetch only one.
+    // Prefetch only the replica that a later read will use.
     if (operation == KeyOperation::kPrefetchLater && !run.readers.empty())
       run.holders = {run.readers.front()};
     std::ranges::copy(left.first(run.blocks),
@@ -170,8 +170,8 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   map_.require_known(map_.wait_of(limits), "nothing was replicated");
   const unsigned wanted = master.options().replicas;
   const wire::Replicate message{{keys.begin(), keys.end()}, node, static_cast<uint8_t>(wanted)};
-  // Replication should start even if the caller has no time to wait for it. So always allow enough
-  // time to send the request to the master.
+  // Always allow enough time to send the request to the master. Replication then starts even if the
+  // caller's timeout is zero.
   const Nanos asked_by =
       std::max(limits.waits ? limits.deadline : 0, monotonic_now() + master.options().locate);
   if (node.empty() && wanted > 1) writer_.touch_held(keys, {asked_by, limits.cancelled});

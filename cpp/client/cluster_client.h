@@ -36,8 +36,7 @@ class ClusterClient final : public Transport {
   bool quick() const override { return false; }
   // wake() is empty because no call needs waking: a blocked call polls its cancellation flag.
   void wake() override {}
-  // A cluster client does not track the namespace's version. Version 0 tells each node to use the
-  // latest version that the node knows.
+  // Returns 0, which tells each node to use its own latest version of the namespace.
   uint32_t version() override { return 0; }
   Loans& loans() override { return loans_; }
   uint64_t pool_bytes() override;  // Returns the pool size of the largest node.
@@ -45,8 +44,8 @@ class ClusterClient final : public Transport {
   void use_gpu(const Device& device) override;
   std::string gpu_path() override;
   std::vector<PathReport> paths() override;
-  // begin_handovers() and evict_by_lru() only change a setting on the session with the master.
-  // ClusterMap::client_of() copies both settings to the sessions with the nodes.
+  // The next two methods store a setting in the master's session. ClusterMap::client_of() later
+  // copies it to each node's session.
   void begin_handovers() override { map_.master().hands_over.store(true); }
   void evict_by_lru(uint16_t before_wire) override { map_.master().evict_by_lru(before_wire); }
   void set_block_tokens(uint32_t tokens) override { map_.master().block_tokens.store(tokens); }
@@ -93,7 +92,7 @@ class ClusterClient final : public Transport {
   wire::Watched watch(Keys keys) override;
   std::vector<bool> exists(Keys keys) override { return matcher_.exists(keys); }
   std::vector<bool> match_each(Keys keys) override { return matcher_.match_each(keys); }
-  // A cluster lookup always stops at the first missing block, even if the caller asks to continue.
+  // In a cluster, a lookup always stops at the first missing block. The last argument is ignored.
   std::shared_ptr<LeaseBatch> lookup(Keys keys, size_t skip, bool /*run*/) override {
     return reader_.lookup(keys, skip);
   }

@@ -57,8 +57,8 @@ std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> ke
   if (!answer.by_nodes || !(master_->late() || master_->answers()) ||
       std::ranges::none_of(answer.runs, [](const Run& run) { return run.holders.empty(); }))
     return std::move(answer.runs);
-  // The master timed out, so we asked some nodes directly. Blocks are still missing, so try the
-  // master again. Save half of the remaining time for reading the blocks.
+  // The master timed out, and asking the nodes did not find every block. Try the master again, but
+  // keep half of the remaining time for reading the blocks.
   Deadline half = wait;
   half.deadline -= (wait.deadline - monotonic_now()) / 2;
   return locate_by(keys, false, wait, {}, half).runs;
@@ -93,13 +93,13 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
                                          const std::optional<Deadline>& first_turn) {
   std::optional<wire::Located> located = ask_in_turn(question_of(keys, run, counted), first_turn);
   Answer answer{.runs = {}, .counted_hits = located ? located->hits : 0};
-  // Slow cleanup, such as unmapping a dead node's memory, may have used up the caller's timeout.
-  // Allow some time to connect to the nodes anyway.
+  // Always allow some time to connect to the nodes. The caller's timeout may already have been
+  // spent on slow cleanup, such as unmapping a dead node's memory.
   const Nanos until = std::max(wait.deadline, match_wait().deadline);
   const Members others = located && located->settled ? unheard(until) : Members{};
   if (!others.empty() && run)
-    // After a failover, the master's index has gaps until all nodes reconnect. Repeat the lookup
-    // without stopping at the first miss.
+    // Some nodes have not joined this master yet, so its index has gaps. Repeat the lookup, and
+    // this time continue past the gaps.
     located = ask_in_turn(question_of(keys, false, {}), turn_within(wait));
   answer.by_nodes = !located;
   if (!located || !located->settled) {
@@ -115,8 +115,8 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
   return answer;
 }
 
-// The master may match blocks on a node that this client cannot reach. The client then repeats the
-// request, and tells the master to ignore that node.
+// If the master's reply names a node that this client cannot reach, the client asks again with that
+// node excluded.
 std::optional<ClusterMap::Grouped> ClusterMap::locate_groups(const wire::MatchGroups& question,
                                                              uint16_t rank,
                                                              std::span<const BlockKey> prefix) {
@@ -207,16 +207,16 @@ std::optional<wire::Located> ClusterMap::ask_in_turn(wire::Locate message,
 std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const Deadline& wait) {
   const Nanos load_ttl = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
                                     timing.cluster.load_ttl_min, timing.cluster.load_ttl_max / 2);
-  // Before wire version 4, only the full node list shows which nodes have an SSD. Removals need
-  // that information, so request the full list by sending 0.
+  // A remove() call must know which nodes have an SSD. Before wire version 4, masters report this
+  // only in the full node list. A map_version of 0 requests that list.
   message.map_version =
       message.wants_membership && master_->wire_version() < 4 ? 0 : map_version_.load();
   message.wants_states = monotonic_now() - loads_at_.load() > load_ttl;
   if (message.wants_states) message.slow = avoided();
   message.block_tokens = master_->block_tokens.load();
   wire::Located located;
-  // The reply refers to nodes by number, and each master numbers them differently. So discard the
-  // reply if the client has switched masters in the meantime.
+  // Discard the reply if the client switches masters during the request. Each master numbers the
+  // nodes differently, so the reply could point to the wrong nodes.
   uint64_t answered_by = 0;
   Nanos took = 0;
   if (master_->ask(message, &located, wait, true, &answered_by, &took) != Io::kDone ||
@@ -227,8 +227,8 @@ std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const 
   // Otherwise a thread could see an empty list and conclude that the cluster has no nodes.
   settled_.store(located.settled);
   has_map_.store(true);
-  // A request without keys is fast even on a busy master. Do not let it pull the latency estimate
-  // too low.
+  // Update the estimate of the master's latency. A request without keys is unusually fast, so limit
+  // how far it can lower the estimate.
   const Nanos least = message.keys.empty() ? std::min(round_trip_.load(), least_turn()) : 0;
   round_trip_.store(std::max(took, least));
   if (located.behind && monotonic_now() > stays_until_.load()) {
@@ -327,8 +327,8 @@ ClusterMap::Members ClusterMap::targets(const BlockKey& key, uint64_t bytes) con
 
 // ---- the location cache ------------------------------------------------------------------------
 
-// Cached locations do not expire while the master is unreachable, since nothing better is
-// available.
+// Invalidates the location cache at regular intervals. While the master is unreachable, the cache
+// is kept, because stale locations are better than none.
 void ClusterMap::expire() {
   const auto generation = static_cast<uint64_t>(monotonic_now() / timing.cluster.location_ttl);
   if (generation != generation_.load(std::memory_order_relaxed) && master_->answers())
@@ -363,8 +363,8 @@ void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>
     size_t most = std::min({kReadersMax, run.holders.size(), run.blocks / kReaderBlocksMin});
     if (const auto client = most > 1 ? client_of(*first, 0) : nullptr)
       most = client->session().shares_memory() ? 1 : most;
-    // Do not split the read if any node uses wire version 1. That version cannot pass a multi-node
-    // lease to another process.
+    // Spread the read over several nodes only if they all support wire version 2. Older nodes
+    // cannot pass the resulting leases to another process.
     const auto shares = [](const MemberPtr& member) { return member->load().known; };
     while (run.readers.size() < most && std::ranges::all_of(run.holders, shares)) {
       MemberPtr next = choose(run, run.readers, nullptr);

@@ -122,8 +122,8 @@ MemberList ClusterMap::member_list(const std::optional<wire::Located>& member_re
     if (member_records->map_version != map_version_.load())
       list.complete_in = std::max<Nanos>(list.complete_in, 1);
   }
-  // Before wire version 4, the cached list may not show which nodes keep their blocks across a
-  // restart. In that case, assume that they all do.
+  // With a master older than wire version 4, we may not know which nodes keep their blocks across a
+  // restart. If in doubt, assume that every node does.
   for (const MemberPtr& member : members_) {
     list.nodes.push_back({member->node.epoch, shown(member->node.address),
                           member->keeps.load() || (!list.fresh && !list.defers),
@@ -220,8 +220,8 @@ ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
   }
   unheard_.clear();
   for (const MemberPtr& member : members_) {
-    // After a failover, the new master's node list may be incomplete, unless it was loaded from
-    // storage. Keep the missing nodes for now, because they may still reconnect.
+    // After a failover, the new master may not know all nodes yet. Keep the nodes that it does not
+    // list, because they may still join it.
     if (member->listed_by == master || located.durable ||
         std::ranges::count(fresh, member->node.epoch, epoch_of) > 0)
       continue;
@@ -238,8 +238,8 @@ ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
   return fresh;
 }
 
-// Returns the Member object for a node that the master has listed. If the node's details have
-// changed, it gets a new object, which reuses the open connection where possible.
+// Finds or creates the Member object for a node. The object is replaced if the node's number,
+// version or route has changed.
 // REQUIRES: mutex_ is held.
 ClusterMap::MemberPtr ClusterMap::member_for(const wire::ClusterNode& node,
                                              const wire::Route& route) const {
@@ -271,7 +271,7 @@ ClusterMap::Members ClusterMap::unheard(Nanos until) {
     return client != nullptr && client->session().epoch() == member->node.epoch;
   };
   if (doubts && std::ranges::any_of(members, is_alive)) return members;
-  // The nodes are unreachable or took too long to reconnect, so forget them.
+  // Give up on the nodes that have not joined the new master.
   lock.lock();
   for (const MemberPtr& member : std::exchange(unheard_, {})) std::erase(members_, member);
   // The destructor of `members` closes the connections to the dropped nodes. Do not hold the lock
@@ -355,8 +355,8 @@ Nanos ClusterMap::usual_elsewhere(const Member& member, Direction direction, uin
   std::vector<Nanos> times;
   for (const MemberPtr& other : members()) {
     const Speed& speed = (*other).*direction;
-    // Slow nodes would distort the baseline. So would comparing a network transfer with a
-    // shared-memory copy.
+    // Compare this node only with similar ones. Skip slow nodes, and do not compare a network
+    // transfer with a shared-memory copy.
     if (other.get() == &member || speed.slow() || (other->mapped && !member.mapped)) continue;
     if (const Nanos usual = speed.usual(bytes)) times.push_back(usual);
   }

@@ -111,21 +111,21 @@ class ClusterMap {
   Deadline match_wait() const { return master_->default_wait(master_->options().locate); }
   Deadline wait_of(const CallLimits& limits) const;
   void refresh(const Deadline& wait) { locate({}, true, wait); }
-  // Fetches the current node list. Only the master can supply it, so the request may use the
-  // caller's whole timeout.
+  // Fetches the current node list from the master. Unlike a lookup, it may spend the whole timeout
+  // waiting for the master.
   std::optional<wire::Located> fetch_membership(std::span<const BlockKey> keys,
                                                 const Deadline& wait) {
     wire::Locate message = question_of(keys, false, {});
     message.wants_membership = true;
     return ask_master(std::move(message), wait);
   }
-  // Lists the nodes that must receive a remove, unpin or clear request. `member_records` is the
-  // result of fetch_membership().
+  // Lists the nodes that must receive a remove, unpin or clear request. Pass the result of
+  // fetch_membership() as the first argument.
   MemberList member_list(const std::optional<wire::Located>& member_records,
                          Members* members) const;
   bool has_map() const { return has_map_.load(); }  // Returns whether a master has ever answered.
-  // Returns whether the client knows the cluster's nodes. An empty list from a newly started master
-  // does not count, because nodes may still be joining.
+  // Returns whether the client has a usable node list. An empty list is usable only after the
+  // master has given the nodes time to join.
   bool known() const { return settled() || size() > 0; }
   bool await_known(const Deadline& wait);
   // Waits until the node list is known, and throws system_error if that fails.
@@ -135,7 +135,8 @@ class ClusterMap {
   std::string why_unknown() const;
   // Waits until one of the given nodes answers, all are considered down, or the deadline passes.
   void await_any(std::span<const MemberPtr> members, const Deadline& wait);
-  // Asks the master how full each node is, unless a recent reply already shows room for `bytes`.
+  // Asks the master how full each node is. The request is skipped if recent figures show a node
+  // with enough room.
   void refresh_loads(const Deadline& wait, uint64_t bytes = 0);
   // Returns whether the master's index is complete, that is, all responsive nodes have reported
   // their blocks.
@@ -153,23 +154,23 @@ class ClusterMap {
   // ---- where blocks are, and where they go
   struct Match {
     size_t hits_max = 0;
-    // A lookup may start in the middle of a prompt. `prefix` holds the earlier keys, because the
-    // master's eviction policy needs the whole prompt.
+    // If a lookup starts in the middle of a prompt, `prefix` holds the keys before that point. The
+    // master needs them for its eviction policy.
     std::span<const BlockKey> prefix;
   };
-  // Pass a Counted value to include a lookup in the master's hit statistics. The eviction policy
-  // then learns from the lookup too.
+  // Pass a value of this type to have a lookup recorded by the master. Recorded lookups feed the
+  // hit statistics and the eviction policy.
   using Counted = std::optional<Match>;
   // Finds the nodes that hold each key. If the `run` flag is set, the search stops at the first
   // missing block.
   std::vector<Run> locate(std::span<const BlockKey> keys, bool run, const Deadline& wait,
                           Counted counted = {});
-  // Returns true only if the master is certain that no node holds the block. It contacts only the
-  // master, so it is safe to call while a request to a node is in flight.
+  // Returns true if the master confirms that the block is not stored anywhere. This call contacts
+  // no node, so it can run in the middle of a put.
   bool is_new(const BlockKey& key, const Deadline& wait);
   struct Grouped {
-    // `runs` says which nodes hold the matched blocks, for one TP rank and the first KV cache
-    // group. The master sends these locations only if the request sets the `counted` flag.
+    // `runs` lists the locations of the matched blocks, for one TP rank of the first KV cache
+    // group. It is filled only if the request has counted=true.
     std::vector<Run> runs;
     std::vector<wire::Writers> writers;
   };
@@ -250,10 +251,10 @@ class ClusterMap {
   // The client switches masters when another master can reach more nodes. To avoid flapping, it
   // does not switch again before this time.
   std::atomic<Nanos> stays_until_{0};
-  // Changing the generation invalidates the whole location cache.
+  // The client changes this number to invalidate all cached block locations at once.
   std::atomic<uint64_t> generation_{0};
   mutable std::mutex mutex_;
-  // mutex_ guards all the fields below except locations_, whose entries are atomic.
+  // mutex_ guards this field and all later ones, except locations_.
   Members members_;
   Members unheard_;  // unheard_ lists the nodes that have not reconnected since a master failover.
   uint64_t master_epoch_ = 0;

@@ -12,8 +12,8 @@ std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
   return shards;
 }
 
-// Converts one TP rank's block locations into a prefix match. The match is capped at `held_max`,
-// the shortest match among the other ranks.
+// Builds the result of a prefix match from a list of block locations. `held_max` limits the length
+// of the match.
 Matched matched_in(const std::vector<ClusterMap::Run>& runs, size_t held_max) {
   Matched matched{std::min(held_max, ClusterMap::num_blocks(runs)), 0, {}};
   for (const ClusterMap::Run& run : runs)
@@ -46,7 +46,7 @@ Matched ClusterMatcher::match(Keys keys, size_t skip, uint16_t ranks) {
     held_max = ClusterMap::num_blocks(
         map_.locate(shards_of(asked.first(held_max), rank), true, map_.match_wait()));
   }
-  // This lookup determines the final match length, so it is the one counted in the hit statistics.
+  // Look up the caller's own TP rank last. Only this lookup is included in the hit statistics.
   const std::vector<Run> runs =
       map_.locate(asked, true, map_.match_wait(), {{held_max, keys.first(skip)}});
   if (runs.empty()) require_answer();
@@ -77,12 +77,13 @@ wire::Explained ClusterMatcher::explain(Keys keys, uint16_t ranks) {
         const auto client = most < run.blocks ? map_.client_of(*member) : nullptr;
         try {
           if (client == nullptr) continue;
-          // Ask the node itself. The master's entry may be stale, or belong to another namespace.
+          // Confirm with the node that it holds the blocks. The master may list blocks that are
+          // gone, or that belong to another namespace.
           const std::vector<bool> here = client->exists(asked.subspan(held, run.blocks));
           most = std::max(most, static_cast<size_t>(std::ranges::find(here, false) - here.begin()));
           lacks = most < run.blocks;
         } catch (const std::system_error&) {
-          // Skip the unreachable node. The master will report the outage when we ask it below.
+          // Skip this node, because it is unreachable.
           continue;
         }
       }

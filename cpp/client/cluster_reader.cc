@@ -12,14 +12,14 @@ namespace {
 // A read of at least kParallelBytes contacts its nodes in parallel. Smaller reads are not worth the
 // extra threads.
 constexpr uint64_t kParallelBytes = uint64_t{1} << 20;
-// To share a lease with another process, the client creates one id (a ticket) per node. Bits 0-15
-// hold the ticket's index, and bits 16-31 hold the index of the last ticket.
+// Leases are passed to another process as ids called tickets, one per node. In each ticket, bits
+// 0-15 hold its index, and bits 16-31 hold the number of tickets minus one.
 constexpr unsigned kPieceBits = 16;
 constexpr uint64_t kPieceMask = (1U << kPieceBits) - 1;
 
 // Returns the byte count from which to compute the node's read speed, or 0 to skip the measurement.
 uint64_t bytes_timed(const GetOutcome& outcome, const Memories& into) {
-  // Do not time a read that waited for the engine's GPU work, because the node would look slow.
+  // Skip the measurement if the read had to wait for the GPU. That delay is not the node's fault.
   if (gpu_of(into) != nullptr && gpu_of(into)->has_waited()) return 0;
   if (std::ranges::count(outcome.statuses, Status::kTimedOut) > 0) return total_bytes(into);
   return std::accumulate(outcome.bytes.begin(), outcome.bytes.end(), uint64_t{0});
@@ -33,7 +33,7 @@ struct ClusterLeases : LeaseBatch {
     ClusterMap::MemberPtr member;
     std::shared_ptr<NodeClient> client;
     std::shared_ptr<LeaseBatch> leases;
-    size_t first = 0;  // This node's blocks start at index `first` of the lookup's result.
+    size_t first = 0;  // `first` is the index in the whole batch where this node's blocks begin.
     // Blocks on another host cannot be read in place, so `fetched` holds local copies of them.
     std::vector<std::vector<uint8_t>> fetched{};
   };
@@ -52,7 +52,7 @@ using LeasePiece = ClusterLeases::Piece;
 
 // Returns the batch's leases, grouped by node.
 std::span<LeasePiece> pieces_of(LeaseBatch& leases) {
-  // An empty batch might not be a ClusterLeases object, so do not cast it.
+  // The cast below is safe only for a non-empty batch. An empty one may be of another type.
   if (leases.items.empty()) return {};
   return static_cast<ClusterLeases&>(leases).pieces;
 }
@@ -85,15 +85,13 @@ bool fetch(ClusterReader& cluster, LeaseBatch& leases, LeasePiece& piece, Nanos 
 struct ClusterReader::Sources {
   std::map<MemberPtr, std::vector<size_t>> by_node;
   std::vector<size_t> left;  // `left` lists the blocks that must wait for the get's next attempt.
-  // `others` is true if another node may hold the blocks too. The read then uses only half of its
-  // timeout, so that there is time to retry on that node.
+  // `others` is true if a failed read could be retried on another node. Half of the timeout is then
+  // reserved for that retry.
   bool others = false;
 };
 
-// A get runs in rounds:
-//   1. Read each block from the node in the location cache.
-//   2. Ask the master about the blocks still missing, and read each from an untried replica.
-//   3. Repeat step 2. Wait for a node that recently timed out only if no other is left.
+// Reads each block from the node where it was last seen. If that fails, the client asks the master
+// for the block's replicas and tries them in turn. Nodes that recently timed out are tried last.
 GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range,
                               const CallLimits& limits) {
   map_.expire();
@@ -144,8 +142,8 @@ GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range
 ClusterReader::Sources ClusterReader::sources_from_cache(Keys keys) {
   Sources sources;
   sources.others = map_.size() > 1;
-  // Guess unknown locations: if blocks 4 and 6 are on one node, request block 5 with them.
-  // Otherwise the node might evict block 5 while it loads the other two from SSD.
+  // If blocks 4 and 6 are on the same node, guess that block 5 is there too. Requesting all three
+  // together keeps the node from evicting one while it loads the others from SSD.
   std::vector<uint32_t> numbers(keys.size());
   for (size_t i = 0, known = 0; i < keys.size(); ++i) {
     numbers[i] = map_.cached(keys[i]);
@@ -316,8 +314,8 @@ bool ClusterReader::make_view(LeaseBatch& leases) {
   const Nanos deadline = map_.master().default_wait().deadline;
   return std::ranges::all_of(pieces_of(leases), [&](LeasePiece& piece) {
     if (piece.client->session().shares_memory()) return piece.client->make_view(*piece.leases);
-    // If this host runs a node, the caller expects to read every block in place. These blocks are
-    // not in shared memory, so copy them into this process.
+    // A client with a local node expects a view of every block. These blocks are not in shared
+    // memory, so fetch a private copy to serve as the view.
     return !piece.fetched.empty() || (has_local_node() && fetch(*this, leases, piece, deadline));
   });
 }

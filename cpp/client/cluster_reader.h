@@ -33,10 +33,11 @@ class ClusterReader {
   Sources sources_from_cache(Keys keys);
   Sources sources_from_master(Keys keys, const std::vector<size_t>& items,
                               const std::vector<Members>& failed, const CallLimits& limits);
-  // Looks up the first key in the location cache. Returns that key's node (or null), and the number
-  // of leading keys to request from the node.
+  // Uses the location cache to choose a node for the first key. Returns the node (null if unknown)
+  // and how many consecutive keys to request from it.
   std::pair<MemberPtr, size_t> cached_holder(Keys keys);
-  // Works like cached_holder(), but asks the master and skips the nodes in `failed`.
+  // Asks the master which node to read the first key from, skipping nodes that have already failed.
+  // Returns the node and how many consecutive keys to request from it.
   std::pair<MemberPtr, size_t> located_holder(Keys keys, const Members& failed);
   void fail_over(Keys keys, const Memories& blocks, const CallLimits& limits, GetOutcome* outcome);
   bool has_local_node();

@@ -10,7 +10,7 @@ namespace kvstore {
 namespace {
 
 // PartOfRequest builds a request for a subset of a put's blocks.
-// REQUIRES: if the put stores a prompt's blocks (whole.chain), the subset has no gaps.
+// REQUIRES: for blocks of a prompt, the indices in `items` are consecutive.
 struct PartOfRequest {
   PartOfRequest(const PutRequest& whole, std::span<const size_t> items) : request(whole) {
     if (items.size() == whole.lengths.size()) return;
@@ -97,15 +97,15 @@ PutOutcome ClusterWriter::put(const PutRequest& request, const Memories& blocks,
     };
     PutOutcome outcome = place(optimistic, false, limits, send);
     if (optimistic.is_confirmed()) return outcome;
-    // We guessed that the blocks were new, but the master did not confirm it. Restarting a put is
-    // costly for a long prompt, so stop guessing for a while.
+    // We guessed that the blocks were new, but the master did not confirm it, so the put must start
+    // over. That is expensive, so stop guessing for a while.
     puts_until_guess_.store(kPutsAfterWrongGuess);
   }
   return place(request, false, limits, send);
 }
 
-// Returns whether to guess that the put's blocks are new, instead of asking the master first. A
-// wrong guess may evict blocks needlessly, so this is done only for small puts.
+// Returns whether a put may start without first checking that its blocks are new. Only small puts
+// may do so, because a duplicate put could evict other blocks for nothing.
 bool ClusterWriter::expects_new(const PutRequest& request) {
   constexpr uint64_t kBytesMax = uint64_t{64} << 20, kPoolShare = 64;
   if (!request.chain || request.lengths.empty() || puts_until_guess_.load() > 0) return false;
@@ -120,8 +120,8 @@ bool ClusterWriter::expects_new(const PutRequest& request) {
          std::ranges::all_of(map_.members(), is_large);
 }
 
-// Chooses nodes for the new blocks and sends them there. `in_parts` is true if the caller reserves,
-// writes and commits in separate calls. Such a put uses only one node.
+// Chooses nodes for the new blocks and sends them there. reserve() sets the `in_parts` flag, which
+// limits the put to one node.
 PutOutcome ClusterWriter::place(const PutRequest& request, bool in_parts, const CallLimits& limits,
                                 const Send& send) {
   if (!request.node.empty()) warn_of_unknown_node(request.node, limits);
@@ -177,8 +177,8 @@ bool ClusterWriter::store_new(Put& put, std::vector<size_t> items) {
   return true;
 }
 
-// Sends blocks to one node. Returns nullopt if the node is unreachable, or if it already holds too
-// many blocks of the same prompt.
+// Sends blocks to one node. Returns nullopt if the node is unreachable or cannot take any more of
+// this prompt.
 std::optional<PutOutcome> ClusterWriter::try_node(Put& put, const PutPlacement::Step& step,
                                                   const MemberPtr& member) {
   const auto client = map_.client_of(*member);
@@ -212,7 +212,7 @@ void ClusterWriter::warn_of_unknown_node(const std::string& address, const CallL
   std::unique_lock lock(warned_mutex_);
   if (warned_nodes_.size() == kWarningsMax || warned_nodes_.contains(name)) return;
   lock.unlock();
-  map_.refresh(map_.wait_of(limits));  // The node may have joined just now.
+  map_.refresh(map_.wait_of(limits));  // Refresh the node list, in case the node has just joined.
   if (is_listed() || !map_.settled()) return;
   lock.lock();
   if (warned_nodes_.size() == kWarningsMax || !warned_nodes_.insert(name).second) return;
@@ -270,8 +270,8 @@ ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& r
 void ClusterWriter::ask_for_replicas(std::vector<BlockKey> keys) {
   NodeSession& master = map_.master();
   const auto replicas = static_cast<uint8_t>(master.options().replicas);
-  // Tenants must wait for background replication. If they could request replicas, one tenant could
-  // name another tenant's keys.
+  // Tenants are not allowed to ask for replicas, because they could name each other's blocks. They
+  // rely on background replication instead.
   if (keys.empty() || replicas < 2 || master.wire_version() < 2 || !master.answers() ||
       !wire::tenant_in(master.options().token.get().current).empty())
     return;
@@ -310,8 +310,8 @@ ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t 
   };
   if (!order.empty() && !order.front()->suspect.load() && !drains(order.front()))
     std::erase_if(order, drains);
-  // Keep a prompt on few nodes, because each later put must contact them all. A small put therefore
-  // goes to the same node as the previous put.
+  // When adding a few blocks to a long prompt, prefer the node that was used last time. Spreading
+  // the prompt over more nodes would slow down later puts, which must contact each of those nodes.
   if (prefix != nullptr && lengths.size() < kLongChainBlocks) {
     std::ranges::stable_partition(order, [&](const MemberPtr& member) {
       return prefix->at(member).took_last_put && !member->suspect.load() && !member->puts.slow();
@@ -350,8 +350,8 @@ std::shared_ptr<GrantBatch> ClusterWriter::reserve(const PutRequest& request,
     grants->home = client.shared_from_this();
     grants->at_home = client.reserve(part, own);
     grants->granted.assign(items.begin(), items.end());
-    // If the node is full, the caller can wait for space with reserve_more(). So report success
-    // anyway, to stop place() from trying another node.
+    // A full node is not a failure here, because the caller can wait for space with reserve_more().
+    // Return kOk so that the put stays on this node.
     PutOutcome here = PutOutcome::all(
         items.size(), grants->at_home->given_up ? Status::kUnavailable : Status::kOk);
     here.parent_held = grants->at_home->parent_held;

@@ -1,6 +1,5 @@
-// ClusterWriter puts blocks into a cluster, on the nodes that PutPlacement chooses. It writes only
-// new blocks. If an existing block needs more replicas, the nodes copy it themselves, which keeps
-// the replicas identical.
+// ClusterWriter writes new blocks to the nodes that PutPlacement chooses. If a stored block needs
+// more replicas, it is copied from node to node, so that all replicas are identical.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -43,8 +42,8 @@ class ClusterWriter {
     // configured replica count.
     uint32_t replicas = 0;
   };
-  // If the put extends a long prompt, `prefix` says which nodes hold the prompt's earlier blocks.
-  // It is null for prefixes shorter than kLongChainBlocks.
+  // `prefix` says which nodes hold the prompt's earlier blocks. It is null for short prompts (see
+  // kLongChainBlocks).
   ExistenceCheck check_existence(const PutRequest& request, LongPrefix* prefix,
                                  const CallLimits& limits);
   bool expects_new(const PutRequest& request);
@@ -75,9 +74,10 @@ class ClusterWriter {
 
   ClusterMap& map_;
   LongPrefixes<ClusterMap> prefixes_{map_};
-  // After kPutsBeforeGuess puts in a row with only new blocks, the next put guesses that its blocks
-  // are new too. This is only a heuristic, so races on the counter are harmless.
+  // After 4 puts in a row with only new blocks, the client guesses that the next put's blocks are
+  // new too. A wrong guess turns guessing off for 64 puts.
   static constexpr uint32_t kPutsBeforeGuess = 4, kPutsAfterWrongGuess = 64;
+  // This counter is only a heuristic, so races on it are harmless.
   std::atomic<uint32_t> puts_until_guess_{kPutsBeforeGuess};
   std::mutex warned_mutex_;
   std::set<std::string> warned_nodes_;  // warned_mutex_ guards this set.

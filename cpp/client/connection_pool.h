@@ -32,8 +32,8 @@ class ConnectionPool {
     // The caller will now open a connection. If the pool is at its limit, make room by closing an
     // idle connection on another network path.
     if (!idle_.empty() && idle_.size() + num_in_use_ >= kConnectionsMax) {
-      // Acknowledge the last reply before closing. Otherwise the node would assume that the reply
-      // was lost, and release the leases granted in it.
+      // The ping tells the node that its last reply arrived. If we closed the connection without
+      // it, the node would release the leases granted in that reply.
       idle_.front()->ping();
       idle_.erase(idle_.begin());
     }

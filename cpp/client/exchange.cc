@@ -6,8 +6,8 @@ bool Exchange::fail_over() {
   const std::shared_ptr<NetworkPaths> paths = connection_.paths;
   if (!lost_ || paths == nullptr) return false;
   const wire::Sever message = connection_.link->severing();
-  // When a connection closes, the node may release the leases that it granted in its last reply.
-  // So keep the failed connections open until the node knows about the failover.
+  // Keep the failed connections open until the node knows about the failover. Closing them earlier
+  // could make the node release leases that this client still needs.
   std::vector<std::unique_ptr<Link>> lost;
   const uint64_t last_request = connection_.link->said();
   const bool sent = sent_;
@@ -28,8 +28,8 @@ bool Exchange::fail_over() {
     send(message);
     receive(&severed_);
   }
-  // If the node refuses the failover, report a lost connection. Reporting a refusal would wrongly
-  // suggest that the caller's own request was rejected.
+  // If the node refuses the failover, report a lost connection. Otherwise the caller would think
+  // that its own request was refused.
   if (io_ == Io::kRefused) io_ = Io::kLost;
   sent_ = sent;
   served_ = severed_.served >= last_request;

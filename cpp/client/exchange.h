@@ -5,13 +5,13 @@
 
 namespace kvstore {
 
-// An Exchange sends requests and receives replies on one pooled connection. After the first
-// failure, every step does nothing. The connection returns to the pool only if all steps succeeded.
+// An Exchange borrows a pooled connection to send requests and receive replies. Once a send or
+// receive fails, later ones are skipped, and the connection is not reused.
 // Threads: an Exchange belongs to one thread.
 class Exchange {
  public:
-  // Borrows a connection from the session, preferably on the given network path. If `check` is set,
-  // it verifies that the connection is still open. A caller that retries anyway can skip the check.
+  // Borrows a connection from the session, preferably on the given network path. Set `check` to
+  // verify that the connection is still open.
   Exchange(NodeSession& session, const Deadline& deadline, bool check = true,
            std::optional<size_t> path = std::nullopt)
       : wait(deadline), session_(session), connection_(session.take(wait, &io_, check, path)) {
@@ -59,8 +59,8 @@ class Exchange {
   //   3. The node reports the last request that it served on A.
   //   4. If that was request 6, the client can safely resend request 7.
   bool fail_over();
-  // Tries to recover the reply to a request that a failover interrupted. If it returns false,
-  // resend the request. Otherwise check ok() before using `answer`.
+  // After a failover, tries to recover the reply to the interrupted request. Returns false if the
+  // caller should resend the request. A result of true does not imply success, so check ok().
   template <class Answer>
   bool was_served(Answer* answer, bool repeatable) {
     if (!served_) return false;

@@ -1,8 +1,8 @@
 // Interrupt lets blocking C++ code notice Ctrl-C in the Python caller. Waiting loops poll it a few
 // times a second.
 //
-// Threads: only the thread that Python called into can check for signals. Worker threads read the
-// result of its latest check.
+// Threads: only the calling Python thread checks for signals. It sets a flag that worker threads
+// can read.
 #pragma once
 
 #include <atomic>
@@ -18,8 +18,8 @@ class Interrupt {
   // Returns whether this thread's call has been interrupted.
   // REQUIRES: no lock is held, because a Python signal handler may run arbitrary code.
   static bool look() { return mine != nullptr && mine->seen(); }
-  // Runs `wait` with the GIL released. Fast operations keep the GIL, so they must use this function
-  // if they have to block.
+  // Releases the GIL while the `wait` callback runs. Use this for any blocking wait in code that
+  // may hold the GIL.
   static void block(const std::function<void()>& wait) {
     mine == nullptr ? wait() : mine->run_blocking(wait);
   }

@@ -17,8 +17,8 @@ struct Notices {
   std::atomic<bool> any{false};
 };
 
-// The queue is leaked on purpose, because other threads may still use it during exit. A forked
-// child starts with an empty queue.
+// Returns the process's queue of log messages. The queue is never destroyed, because other threads
+// may still use it during exit.
 Notices& notices() {
   static Notices* one = [] {
     pthread_atfork(nullptr, nullptr, [] { new (&notices()) Notices(); });

@@ -2,8 +2,8 @@
 // nodes evict blocks at about the same age, like a single LRU cache. A put prefers the node on the
 // client's host, unless that node evicts blocks much sooner than others do.
 //
-// Weighted rendezvous hashing decides among equally good nodes: each node gets a score for the key,
-// and its chance of having the highest score is proportional to its weight.
+// If several nodes are equally good, one is chosen by weighted rendezvous hashing of the block's
+// key.
 // Threads: the functions have no state, so any thread may call them.
 #pragma once
 
@@ -25,8 +25,8 @@ namespace kvstore {
 
 enum class Placement : uint8_t { kAge, kLocal };
 
-// A put prefers the local node as long as that node does not evict too soon. For example, if unused
-// blocks survive up to 100 s on other nodes, they must survive at least 80 s on the local one.
+// A put prefers the local node, provided that it keeps blocks nearly as long as any other node.
+// This ratio defines "nearly".
 inline constexpr double kAgeShare = 0.8;
 
 // Hashes a host name (FNV-1a) to the id used in placement and on the wire. The id is never zero.
@@ -57,11 +57,11 @@ struct Candidate {
   NodeLoad load{};
   bool slow = false;  // `slow` is true if the caller has found the node to be slow.
 
-  // Returns how long an unused block survives on this node. A node with free space evicts nothing,
-  // so the result is infinite.
+  // Returns how long an unused block stays cached on this node, or infinity if the node has free
+  // space.
   double age() const {
-    // If a tenant is over its quota on this node, the node can make room at that tenant's expense.
-    // Rank the node just behind those that have free space.
+    // A full node is still a good choice if it can evict blocks that exceed a tenant's quota. This
+    // huge age ranks it just behind the nodes with free space.
     constexpr double kBeyondAnyAge = 1e20;
     if (load.free_bytes == 0 && load.excess_bytes > 0) return kBeyondAnyAge;
     return load.free_bytes > 0 ? std::numeric_limits<double>::infinity()
@@ -69,12 +69,11 @@ struct Candidate {
   }
 };
 
-// A node with free space gets at most this multiple of its fair share of puts (by capacity).
-// Otherwise a new, empty node would attract all puts and overload its NIC.
+// A new, empty node could attract all puts and overload its NIC. This factor limits it to twice its
+// fair share: a node with 10% of the capacity gets at most 20% of the puts.
 inline constexpr double kFreeShareFactor = 2;
 
-// Keeps a new, empty node from attracting all puts. For a fraction of the puts, chosen by key hash,
-// this function pretends that the nodes with free space are full (see kFreeShareFactor).
+// Keeps a new, empty node from attracting all puts, by treating it as full for some keys.
 inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, uint64_t host) {
   double all = 0, with_space = 0;
   size_t num_local = 0;
@@ -87,14 +86,14 @@ inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, u
   const double uniform = std::exp(-1 / draw(key, 0, 1));
   if (uniform * all <= kFreeShareFactor * with_space) return;
   for (Candidate& node : nodes) {
-    // Pretend that the node is full, unless it is the only node on the client's host.
+    // Treat the node as full, but make an exception if it is the only node on the client's host.
     if (node.load.free_bytes > 0 && (node.host != host || num_local > 1))
       node.load = {.known = true};
   }
 }
 
-// Steers a put towards nodes that can store it without evicting blocks that the adaptive policy
-// wants to keep. If no node can, the node with the most room is preferred.
+// Steers a put towards nodes that have enough spare room. Memory counts as spare if adaptive
+// eviction does not need it for blocks worth keeping.
 inline void prefer_spare_room(std::span<Candidate> nodes, uint64_t bytes) {
   uint64_t most = 0;
   for (const Candidate& node : nodes) {
@@ -122,8 +121,8 @@ class PlacementRule {
       if (node.load.known) oldest_ = std::max(oldest_, node.age());
       if (node.load.known && node.host == host) local_ = std::max(local_, node.age());
     }
-    // Old nodes (wire protocol version 1) do not report how long their blocks survive. They would
-    // rank last and get no puts, so spread the puts by capacity instead.
+    // Nodes on wire version 1 do not report how long their blocks stay cached. Choose by capacity
+    // instead, so that those nodes still get puts.
     if (any_unknown && !any_local) by_age_ = false;
   }
 

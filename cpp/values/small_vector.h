@@ -87,8 +87,8 @@ class SmallVector {
   size_t capacity_ = N;
 };
 
-// StripeItems lists the changed blocks in one stripe (shard) of a node's block table. The table has
-// 64 stripes, so each list is usually short.
+// A node's block table has 64 shards, called stripes. StripeItems is a short list of the changes in
+// one stripe.
 template <class T>
 using StripeItems = SmallVector<T, 8>;
 

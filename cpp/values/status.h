@@ -10,7 +10,7 @@ namespace kvstore {
 enum class Status : uint8_t {
   // The operation succeeded. The byte count returned with this status is the block's length.
   kOk = 0,
-  kExists = 1,          // A put found the key already stored; the first writer wins.
+  kExists = 1,          // The key is already stored, so the put kept the existing value.
   kMiss = 2,            // The block is not stored here.
   kOutOfSpace = 3,      // No space was freed in time, or no block could be evicted.
   kCorrupt = 4,         // A checksum did not match.

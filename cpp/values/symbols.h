@@ -1,4 +1,4 @@
-// Looks up the functions of a library that is loaded at run time, such as CUDA's driver or UCX.
+// This file finds functions in libraries that are loaded at run time, such as CUDA or UCX.
 #pragma once
 
 #include <dlfcn.h>

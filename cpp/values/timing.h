@@ -1,8 +1,8 @@
 // This file defines the fixed timeouts and intervals that clients, nodes and masters use when they
 // communicate. User-configurable ones are defined elsewhere.
 //
-// The user sets each operation's overall deadline. The timeouts in this file end a single attempt
-// earlier, so that another server or network path can be tried.
+// Most timeouts here limit one attempt, not a whole operation. This leaves time to try another
+// server or network path before the user's deadline.
 // Threads: any thread may read the values, because they are constant outside tests.
 #pragma once
 
@@ -15,18 +15,17 @@ struct SessionTiming {
   // The first handshake needs several round trips, so it may take this long even if the client's
   // timeout_s is shorter.
   Nanos connect = 5'000 * kMillisecond;
-  // A client allows at least this long for a background reconnect or health probe. A failed attempt
-  // is retried, so the timeout need not be generous.
+  // `reconnect` is the minimum timeout for a client's background reconnects and health probes. It
+  // can be short, because they are retried.
   Nanos reconnect = 1'000 * kMillisecond;
   // If a handshake takes this long, the client tries the next master or network path, if any.
   Nanos next_address = 1'000 * kMillisecond;
   // A client waits this long after a failed handshake. The backoff doubles with each failure.
   Nanos first_backoff = 10 * kMillisecond;
-  // When a request times out, the node may only be busy. The client gives it at least this much
-  // more time to answer. After that, the circuit breaker makes calls to the node fail at once.
+  // A node that misses a request's deadline may just be busy. The client waits at least this much
+  // longer before it treats the node as down.
   Nanos silence = 100 * kMillisecond;
-  // A client spends at most this long telling a node to release a read lease. If that fails, the
-  // client sends the release later in the background.
+  // A client waits at most this long to send a cleanup message, such as the release of a lease.
   Nanos goodbye = 100 * kMillisecond;
   // Before it unmaps a dead node's pool, a client waits up to this long for running copies to
   // finish.
@@ -44,15 +43,14 @@ struct CallTiming {
   // A long wait, such as for free space on a node, is split into requests of this duration, so that
   // the caller can cancel between them.
   Nanos room_slice = 50 * kMillisecond;
-  // If a put has reserved its memory before the deadline, it gets this much extra time to finish.
+  // A put may run this long past its deadline to finish writing and committing its blocks.
   Nanos late_commit = 200 * kMillisecond;
   // `scan` is the minimum timeout for a call that scans a node's whole block table.
   Nanos scan = 10'000 * kMillisecond;
-  // A block transfer that has no deadline still times out after this long. The client's timeout_s
-  // applies instead if it is longer.
+  // If the caller sets no deadline, a block transfer times out after this long. The client's
+  // timeout_s option can raise this limit.
   Nanos copy = 30'000 * kMillisecond;
-  // A prompt's blocks should be saved in order. A save therefore waits until the previous save has
-  // finished, or has run for this long.
+  // A save waits up to this long for the prompt's earlier blocks to be saved first.
   Nanos save_order = 50 * kMillisecond;
   // A save pauses to let loads go first. It pauses for at most this long, so that it cannot starve.
   Nanos save_yield = 1'000 * kMillisecond;
@@ -62,28 +60,28 @@ struct CallTiming {
 struct ClusterTiming {
   // A client sleeps this long between retries, for example while it waits for a node to respond.
   Nanos cluster_retry = 10 * kMillisecond;
-  // If the master is slow to answer a lookup, the client asks the nodes directly. The master gets
-  // at least this long, or half of the lookup's timeout if that is shorter.
+  // A lookup normally waits this long for the master before it asks the nodes directly.
+  // ClusterMap::turn_within() adjusts the wait for short deadlines and slow masters.
   Nanos master_turn = 50 * kMillisecond;
-  // If clearing a namespace fails on one master, the client waits this long before it tries the
-  // next, because a leader election may be in progress.
+  // A request to clear a namespace can fail during a leader election. The client then waits this
+  // long before it tries the next master.
   Nanos next_master = 50 * kMillisecond;
-  // After switching away from an out-of-date master, a client waits this long before it switches
-  // again.
+  // A client switches masters if another master can reach more nodes. To avoid flapping, it waits
+  // this long between switches.
   Nanos master_stay = 500 * kMillisecond;
-  // After a master failover, the new master may not know all nodes yet. For up to this long, a
-  // client queries the missing nodes directly.
+  // After a failover, some nodes may not have joined the new master yet. For up to this long,
+  // clients send their lookups directly to those nodes.
   Nanos master_doubt = 60'000 * kMillisecond;
   // Cached block locations expire after this long, so that clients discover new replicas.
   Nanos location_ttl = 1'000 * kMillisecond;
   // A node caches the keys of a long prompt prefix for this long, so that the client need not send
   // them with every put.
   Nanos chain_ttl = 30'000 * kMillisecond;
-  // While a long prompt is being saved, adaptive eviction could evict its first blocks. To prevent
-  // that, the node marks them as used at least this often.
+  // While a long prompt is being saved, the node marks the prompt's earlier blocks as used this
+  // often. This protects them from adaptive eviction.
   Nanos chain_stamp = 2'000 * kMillisecond;
-  // The master tells clients how full the nodes are. A client caches these figures for at least
-  // this long, and longer in a large cluster.
+  // The master tells clients how full the nodes are. Clients cache the answer for at least this
+  // long.
   Nanos load_ttl_min = 50 * kMillisecond;
   // To place a put, a client needs to know how full the nodes are. If its figures are older than
   // this, it asks the master first.
@@ -101,8 +99,8 @@ struct ClusterTiming {
 
 // This struct holds the timings for RDMA, and for failover between network paths.
 struct NetworkTiming {
-  // A TCP connection counts as stalled only after at least this long without ACKs, because Linux
-  // can delay an ACK by 40 ms.
+  // `stall_min` is the shortest timeout for detecting a stalled TCP connection. It must exceed 40
+  // ms, because Linux can delay an ACK for that long.
   Nanos stall_min = 50 * kMillisecond;
   // A stalled TCP path fails over after at most this long, even if the deadline is far away.
   Nanos stall_max = 200 * kMillisecond;
@@ -126,8 +124,7 @@ struct NetworkTiming {
   Nanos rdma_try_max = 5'000 * kMillisecond;
   // A client spends up to this long on setting up and testing an RDMA connection.
   Nanos rdma_probe = 10'000 * kMillisecond;
-  // A node spends up to this long on a client's RDMA connection test. The value must exceed the
-  // client's timeout, rdma_probe.
+  // When a client tests its RDMA connection, the node spends at most this long on the test.
   Nanos rdma_node_probe = 30'000 * kMillisecond;
   // A node abandons an RDMA read from a client after this long, because the client may be dead.
   Nanos rdma_node_read = 5'000 * kMillisecond;
@@ -150,16 +147,16 @@ struct ServerTiming {
   Nanos deadline_check = 250 * kMillisecond;
   // A server that runs out of file descriptors pauses this long, instead of spinning on accept().
   Nanos accept_pause = 100 * kMillisecond;
-  // A newly started server does not yet know which access tokens are revoked. A tenant's handshake
-  // waits up to this long for that list to arrive.
+  // A server needs the list of revoked access tokens before it can admit a tenant. After startup, a
+  // handshake waits up to this long for that list.
   Nanos revocations_wait = 2'000 * kMillisecond;
   // A running request may continue for this long after its access token expires.
   Nanos token_grace = 1'000 * kMillisecond;
   // A put waits up to this long for the master to index the new blocks. After that it returns with
   // visible=False, so that a dead master cannot stall puts.
   Nanos put_report = 50 * kMillisecond;
-  // If the master is far away, a put waits two extra round trips for its reply. The extra wait is
-  // capped at this value, so that the client does not time out first.
+  // A put waits for the master to index the new blocks. If the master is far away, that wait is
+  // extended by up to this much.
   Nanos put_report_far = 145 * kMillisecond;
   // Before pinning blocks, a node asks the master how much of its quota the tenant has used. If
   // there is no answer within this time, the node uses the last known value.
@@ -177,8 +174,7 @@ struct MemberTiming {
   Nanos master_lookup_again = 2'000 * kMillisecond;
   // The handshake with a master and the join request may each take this long.
   Nanos join = 2'000 * kMillisecond;
-  // A node that has lost its master tries to reconnect this often. The value must be below
-  // MasterTiming::settling, the time that a new master gives the nodes to join.
+  // A node that has lost its master tries to reconnect this often.
   Nanos join_again = 1'000 * kMillisecond;
   // A node collects index updates for this long, and sends them to the master in one batch. If a
   // put is waiting for them, the node sends them at once.
@@ -194,18 +190,17 @@ struct MemberTiming {
   Nanos report = 3'000 * kMillisecond;
   // A stopping node waits only this long for the reply to its final report.
   Nanos leave = 200 * kMillisecond;
-  // After this long without a master, a node may hold outdated objects, so it stops serving the
-  // namespaces that allow overwrites. The value must be below MasterTiming::settling and
-  // --suspect-s.
+  // A node that is cut off from the masters may miss overwrites. After this long, it stops serving
+  // objects that can be overwritten. Keep the value below the master's --suspect-s.
   Nanos listed_for = 2'900 * kMillisecond;
   // During a warm restart, a helper process keeps the DRAM pool alive. It must answer the node
   // within this time.
   Nanos pool_holder = 5'000 * kMillisecond;
-  // Masters do not connect to each other, so nodes forward hit statistics between them. A node
-  // drops statistics that it could not forward within this time.
+  // Masters exchange their statistics through the nodes. A node drops the statistics if it cannot
+  // forward them within this time.
   Nanos relay_ttl = 1'000 * kMillisecond;
-  // A standby master's lookup statistics can take this long to reach the leader. Adaptive eviction
-  // keeps blocks longer to allow for the delay.
+  // Hits on a standby master can take this long to reach the leader. Adaptive eviction allows for
+  // this delay before it treats a block as unused.
   Nanos relay_delay = 2'000 * kMillisecond;
   // With adaptive eviction, the master keeps telling each node which blocks to evict. A node falls
   // back to LRU if it gets no update for this long.
@@ -225,8 +220,7 @@ struct CopyTiming {
   // A full node makes room for an incoming replica by moving other blocks to its SSD. The replica
   // waits up to this long for that room.
   Nanos pull_room = 500 * kMillisecond;
-  // In a copy between nodes, the source waits up to this long to read the blocks from its SSD. The
-  // value must be below the destination's timeout, `pull`.
+  // When a node sends blocks to another node, it waits up to this long for its own SSD reads.
   Nanos pull_ssd = 1'000 * kMillisecond;
   // To throttle a copy between nodes, the source can ask the destination to pause. A pause lasts at
   // most this long.
@@ -240,15 +234,16 @@ struct CopyTiming {
   // Right after a put, the client may still be writing the block's other replicas. The node waits
   // this long before it asks the master to check for missing replicas.
   Nanos replica_wait = 1'000 * kMillisecond;
-  // A node tells the master which blocks were read, so that their other replicas stay cached too.
-  // To limit traffic, it waits up to this long before it reports the same block again.
+  // A node tells the master when a block is read, so that all replicas of the block stay cached.
+  // Further reads of that block go unreported for up to this long, to limit traffic.
   Nanos use_period_max = 60'000 * kMillisecond;
   // A node detects hot blocks by counting reads over a window of this length.
   Nanos hot_window = 2'000 * kMillisecond;
   // If no master replies for this long while a node is being drained, the drain's status changes to
   // kNoMaster.
   Nanos drain_silence = 1'000 * kMillisecond;
-  // A draining node waits this long for a new leader. The value must exceed EtcdTiming::lease.
+  // If the leading master fails while a node is being drained, the node waits this long for a new
+  // leader.
   Nanos drain_election = 10'000 * kMillisecond;
 };
 
@@ -256,11 +251,11 @@ struct CopyTiming {
 struct MasterTiming {
   // A new master gives nodes this long to join before it treats its index as complete.
   Nanos settling = 3'000 * kMillisecond;
-  // Deleting a block normally waits for every node. Once a node has been unresponsive for this
-  // long, deletions go ahead without it. They therefore finish within 30 s.
+  // A deletion stops waiting for a node once the node has been unresponsive for this long. The
+  // value is chosen so that deletions finish within 30 s.
   Nanos absence = 29'000 * kMillisecond;
-  // The master gives clients this long to stop reading from an unresponsive node. Only then may
-  // deletions skip that node. The value must exceed location_ttl + master_tick.
+  // Clients get this much time to stop reading from an unresponsive node. After that, blocks can be
+  // deleted without waiting for that node.
   Nanos fence = 2'000 * kMillisecond;
   // A namespace is dropped after this long without blocks or clients. The value must exceed the
   // time that a client needs to reconnect.
@@ -270,8 +265,8 @@ struct MasterTiming {
   // A gap this long between the master's periodic checks means that the master itself was paused.
   // The pause does not count towards the nodes' timeouts.
   Nanos tick_gap = 1'000 * kMillisecond;
-  // If the master process was paused for this long, its index may be outdated. The master then
-  // gives the nodes time to report again, as it does after startup.
+  // A master that was paused for this long has missed reports from the nodes. It treats its index
+  // as incomplete until the nodes have had time to report again.
   Nanos master_asleep = 2'000 * kMillisecond;
   // A node counts as slow for this long after a client has reported it as slow.
   Nanos slow_node_ttl = 30'000 * kMillisecond;
@@ -304,8 +299,7 @@ struct MasterTiming {
   // An admin command that clears a namespace waits up to this long for the nodes, unless the caller
   // sets a deadline.
   Nanos admin_clear = 10'000 * kMillisecond;
-  // A heartbeat can be in transit for this long, so it may arrive after its node has stopped.
-  // Liveness checks must allow for this delay.
+  // A node's last heartbeat can reach the master up to this long after the node has stopped.
   Nanos last_report = 500 * kMillisecond;
 };
 
@@ -313,19 +307,17 @@ struct MasterTiming {
 struct EtcdTiming {
   // A master renews its etcd lease and reads the shared state this often.
   Nanos sync = 500 * kMillisecond;
-  // A request to etcd times out after this long, which leaves time to try another etcd member
-  // before the lease expires.
+  // A request to one etcd server times out after this long, so that the master can try another.
   Nanos request = 1'500 * kMillisecond;
   // `lease` is the TTL of the leader's etcd lease. A dead leader is replaced after this long. The
   // value must be a whole number of seconds.
   Nanos lease = 5'000 * kMillisecond;
   // A leader relies on its lease for only this long, which leaves a margin for clock drift.
   Nanos leads = 4'000 * kMillisecond;
-  // A master trusts its last read from etcd for this long. After that, it assumes that it may have
-  // missed a change, such as a cleared namespace.
+  // A master treats its copy of the state in etcd as up to date for this long after reading it.
   Nanos holds = 2'000 * kMillisecond;
-  // A master's node list may lag behind another master's, for example while nodes join. If the lag
-  // lasts this long, the master is not allowed to lead.
+  // A master may see fewer nodes than another master does, for example while nodes join. If this
+  // lasts longer than `behind`, the master with fewer nodes is not allowed to lead.
   Nanos behind = 2'500 * kMillisecond;
 };
 
@@ -355,8 +347,8 @@ static_assert(kDefaultTiming.member.join_again < kDefaultTiming.master.settling)
 // A disconnected node must stop serving its objects before a new master lets clients overwrite
 // them.
 static_assert(kDefaultTiming.member.listed_for < kDefaultTiming.master.settling);
-// When a node stays unresponsive, deletions go ahead without it. Clients must stop reading from the
-// node before then, or they could read deleted blocks.
+// Clients must stop reading from an unresponsive node before deletions start to skip it. Otherwise
+// they could read deleted blocks.
 static_assert(kDefaultTiming.cluster.location_ttl + kDefaultTiming.master.master_tick <
                   kDefaultTiming.master.fence &&
               kDefaultTiming.master.fence < kDefaultTiming.master.absence);
