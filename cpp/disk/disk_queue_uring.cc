@@ -56,8 +56,8 @@ class UringQueue final : public DiskQueue {
     DiskRequest request;
     uint64_t moved = 0;
   };
-  // The queue shares this state with its completion thread, which outlives the queue if a disk
-  // hangs.
+  // If a disk hangs, the completion thread may keep running after the queue is destroyed. The
+  // thread and the queue therefore share ownership of this state.
   struct Shared {
     ~Shared() {
       if (open) io_uring_queue_exit(&ring);

@@ -11,8 +11,8 @@ constexpr const char* kHistoryKey = "history";
 
 }  // namespace
 
-// Loads the disk's history from its journal. Each node process that has used the disk has one
-// entry, which holds the number of its last journal transaction.
+// Loads the disk's history from its journal. The history lists the node processes that have used
+// the disk, and the last journal transaction of each process.
 DiskRuns::DiskRuns(Regions& disk, const JournalTable* head)
     : disk_(disk), membership_id_(head == nullptr ? 0 : journal_number(*head, kMembershipKey)) {
   if (head == nullptr) {

@@ -22,7 +22,7 @@ class DiskRuns {
   uint64_t membership_id() const { return membership_id_; }
   void begin_run();
   void wait_durable(Nanos deadline) const { disk_.wait_journaled(deadline); }
-  // Drops the oldest entries from the disk's history, including the kEmptied marker.
+  // Drops the oldest entries of the disk's history, and any "this disk was emptied" entry.
   // REQUIRES: the masters have checked the history, and this process has written no blocks yet.
   void trim();
   // Returns the disk's history, leaving out anything that is not yet durable in the journal.
@@ -38,7 +38,7 @@ class DiskRuns {
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
   std::vector<DiskPosition> runs_;
-  // `durable_at_` is the number of the journal transaction that begin_run() queued.
+  // `durable_at_` identifies the journal transaction that adds this process to the disk's history.
   uint64_t durable_at_ = 0;
 };
 

@@ -8,8 +8,8 @@ namespace {
 
 constexpr size_t kDisksMax = 256;  // A disk's index must fit into the 8 bits of DiskRef::disk.
 constexpr uint32_t kRegionsPerStream = 8;
-// A shutdown saves DRAM blocks to the SSD, but it cannot fill a disk completely. kSpareRegions
-// estimates how many regions of each disk stay unfilled.
+// At shutdown, the node saves blocks from DRAM to SSD. It assumes that kSpareRegions regions of
+// each disk are unavailable for those blocks.
 constexpr uint64_t kSpareRegions = kFreeAhead + 2;
 
 uint64_t wall_microseconds() {
@@ -17,7 +17,7 @@ uint64_t wall_microseconds() {
   return static_cast<uint64_t>(std::chrono::duration_cast<std::chrono::microseconds>(now).count());
 }
 
-// Returns whether the disk has more free space than background eviction keeps in reserve.
+// Returns whether the disk has free space beyond its reserve of kFreeAhead regions.
 bool has_space(const std::unique_ptr<Regions>& disk) {
   return disk->free_bytes() > kFreeAhead * disk->file().region_bytes();
 }
@@ -76,8 +76,8 @@ std::optional<Regions::Room> Disks::reserve(uint64_t length, uint32_t stream, bo
     ++num_refused_;
     return std::nullopt;
   }
-  // Each tenant with an SSD quota normally fills a separate region of the disk. A small disk has
-  // too few regions for that, so some tenants must share.
+  // Writes are grouped by tenant into "streams", and each stream fills its own region of the disk.
+  // A small disk has few regions, so it gets fewer streams.
   const uint32_t streams =
       std::min(kStreamsMax, disks_[0]->file().num_regions() / kRegionsPerStream);
   auto room =
@@ -91,8 +91,8 @@ std::optional<Regions::Room> Disks::find_room(uint64_t length, uint32_t stream, 
   const std::lock_guard lock(mutex_);
   size_t& filling = filling_[stream];
   if (auto room = disks_[filling]->reserve(length, stream, false, later)) return room;
-  // Move on to another disk. Disks with free space take turns. If all are full, prefer the disk
-  // with the oldest blocks, to approximate a global LRU order.
+  // Choose the next disk to write to, round-robin among those with free space. If all disks are
+  // full, choose the one with the oldest blocks, so that those blocks are evicted first.
   std::vector<std::pair<Stamp, size_t>> turns;
   for (size_t step = 1; step <= size(); ++step) {
     const Regions& disk = *disks_[(filling + step) % size()];
@@ -149,7 +149,7 @@ uint64_t Disks::free_bytes() const {
 }
 
 bool Disks::behind() const {
-  // If any disk has free space, new blocks go there, so a backlog on a full disk does not matter.
+  // New blocks go to disks with free space. While there is such a disk, ignore the full disks.
   const bool needs_space = std::ranges::any_of(disks_, has_space);
   bool any = false;
   for (const auto& disk : disks_) {

@@ -4,7 +4,8 @@
 // A disk is "stale" if it has missed block deletions while offline. If the node restarts before the
 // disk catches up, the disk is emptied (disks_journal.cc).
 //
-// This class addresses blocks by DiskRef; node/tier_index.h finds them by key.
+// This class identifies a block by its location (DiskRef). For lookups by key, see
+// node/tier_index.h.
 //
 // Threads: the class is thread-safe. mutex_ must be locked before the mutex of any single disk.
 #pragma once
@@ -41,17 +42,16 @@ struct DiskOptions {
 
 class Disks {
  public:
-  // Opens the disks, and skips any that fail. Returns null and sets `error` if none can be opened.
-  // A configuration error, such as a folder that is already in use, also fails the whole call.
+  // Opens the disks, and skips any that are unusable. Returns null and sets `error` if no disk is
+  // usable or the configuration is wrong (for example, a folder is already in use).
   //
-  // If all disks are broken, their error messages are stored in `*dead`. A full or missing disk
-  // does not count as broken.
+  // If all disks are faulty (not merely full or missing), `*dead` receives their error messages.
   //
   // The optional `queue` replaces the first disk's default I/O queue.
   static std::unique_ptr<Disks> open(const DiskOptions& options, std::string* error,
                                      std::unique_ptr<DiskQueue> queue = nullptr,
                                      std::vector<std::string>* dead = nullptr);
-  size_t size() const { return disks_.size(); }  // Counts only the disks that could be opened.
+  size_t size() const { return disks_.size(); }  // Returns how many disks were opened successfully.
   Regions& disk(size_t number) const { return *disks_.at(number); }
   Regions& of(DiskRef ref) const { return *disks_[ref.disk]; }
   // Returns an error message for each disk that could not be opened.
@@ -71,15 +71,15 @@ class Disks {
   Stamp next_victim() const;
   // Returns whether the disks are backlogged, so that reserve() would ask the caller to retry.
   bool behind() const;
-  // Returns a counter that increases whenever a disk finishes a flush or an eviction. A change
-  // shows that backlogged disks are making progress.
+  // Returns how many flushes and evictions the disks have finished. A waiting writer can use this
+  // count to see whether the disks are making progress.
   uint64_t catch_ups() const { return common_->catch_ups.load(); }
-  // Returns how many bytes the node can flush from DRAM at shutdown. Writing more would evict
-  // blocks that were just flushed.
+  // At shutdown, the node saves blocks from DRAM to SSD. This function returns how many bytes it
+  // can save before those blocks start to evict each other.
   uint64_t bytes_to_save() const;
   // Flushes partly filled regions, and waits until they are written and journaled.
   void finish(Nanos deadline);
-  // Counts a block that was evicted from DRAM without being written, because the disks were busy.
+  // Records that a block was dropped because the disks were too busy to write it.
   void passed_over() { ++passed_over_; }
 
   // ---- read
@@ -90,8 +90,8 @@ class Disks {
   void read(std::span<const DiskFound> wanted, const TierReader& reader);
 
   // ---- the journals (disks_journal.cc)
-  // Records a namespace's version in every disk's journal, so that a restart does not restore
-  // blocks from before the namespace was cleared.
+  // Saves a namespace's version in every disk's journal. After a restart, blocks with an older
+  // version are discarded.
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
   void note(const std::string& key, const std::string& value);  // Adds an entry to every journal.
   // Waits until all block deletions so far are durable, so that a restart cannot bring the blocks
@@ -99,12 +99,11 @@ class Disks {
   bool wait_journaled(Nanos deadline);
   enum class Restored : uint8_t {
     kKept,  // The disk keeps its blocks and its journal.
-    // The disk keeps its blocks, but gets a new journal. This happens on an upgrade from kvstore
-    // 0.1, which listed all blocks in the first disk's journal.
+    // The disk keeps its blocks, and gets a journal of its own. This happens on an upgrade from
+    // kvstore 0.1, in which all disks shared one journal.
     kMoved,
     kRefused,  // The disk starts empty, because its journal is outdated or belongs to another file.
-    // The disk starts empty. It was offline for a while, so it may still hold blocks that clients
-    // have deleted.
+    // The disk is emptied, because it may have missed block deletions while it was offline.
     kStale,
     kLeftOut
   };
@@ -118,8 +117,8 @@ class Disks {
   // Decides at startup which disks keep their blocks. heads[i] is the metadata from disk i's
   // journal. A disk without a journal stays offline.
   //
-  // begin_restore() loads no blocks itself. To load them, call Regions::restore() and then
-  // Regions::end_restore() on each disk.
+  // After begin_restore(), the caller loads each disk's blocks with Regions::restore(), and then
+  // calls Regions::end_restore().
   std::vector<Restoring> begin_restore(const std::vector<std::optional<JournalTable>>& heads,
                                        const Regions::Space& space);
   // Returns, for each disk index, the history of node processes that have used the disk. Disks
@@ -132,16 +131,15 @@ class Disks {
   // Compacts a region by reading its blocks and rewriting them back to back. Returns true once the
   // write has started. Returns false on failure, or if there is nothing to do.
   bool pack(const Regions::Leaving& leaving, Nanos deadline);
-  // Keeps all disks offline until go_on() is called. Clients may have deleted blocks while this
-  // node was down, and the node must drop those blocks before it serves reads.
+  // Keeps all disks offline until go_on() is called. This gives a restarted node time to apply the
+  // deletions that it missed while it was down.
   void hold_back();
   void go_on();
   // Takes all disks offline for good, so that another kvstore instance can use the folders.
   void close();
   void follow(const PlanTerms& terms) { common_->follow(terms); }
   void end_plans() { common_->plans_ended.store(true); }
-  // Waits until there may be blocks to evict, or a disk goes offline or online. `until` is the
-  // deadline.
+  // Sleeps until the disks need background work, such as eviction, or until the deadline passes.
   void wait_for_work(Nanos until) { common_->wait_for_work(until); }
   void want_work() { common_->want_work(); }
   void wake();
@@ -183,7 +181,7 @@ class Disks {
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
 
-  // Each group of tenants (a "stream") writes to one disk at a time. filling_[stream] is that disk.
+  // Writes are grouped by tenant into "streams". filling_[i] is the disk that stream i is filling.
   std::array<size_t, kStreamsMax> filling_{};
   std::vector<bool> stale_;  // stale_[i] is true if the other journals mark disk i as stale.
   bool voided_ = false;

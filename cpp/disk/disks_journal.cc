@@ -4,9 +4,10 @@
 //
 //   1. Disk A holds block X, and goes offline.
 //   2. A client deletes X, but A's journal cannot record that.
-//   3. Disk B's journal marks A as stale, and the client's call succeeds.
-//   4. If A recovers and journals the deletion, the mark is cleared. If the node restarts before
-//      that, it finds the mark and empties A.
+//   3. The node writes "A is stale" to disk B's journal, and the client's call succeeds.
+//   4. After a restart, the node reads that entry and empties A.
+//
+// A disk stops being stale once it is back online and has journaled the deletions that it missed.
 #include <algorithm>
 #include <set>
 #include <utility>
@@ -16,8 +17,8 @@
 namespace kvstore {
 namespace {
 
-// Each disk's journal records whether each of the other disks is up to date or stale. The entry's
-// key is 'p' followed by the other disk's id.
+// A disk's journal has an entry for each of the node's other disks. The key is 'p' plus that disk's
+// id, and the value is kCurrent or kStale.
 constexpr uint64_t kCurrent = 1;
 constexpr uint64_t kStale = 2;
 
@@ -29,9 +30,8 @@ bool belongs_to(const JournalTable& table, const DiskFile::Found& header) {
          journal_number(table, "number") >= header.number;
 }
 
-// Finds the journal that lists the blocks of disk `number`, and returns its index in `heads`.
-// Normally that is the disk's own journal. But kvstore 0.1 kept one journal for all disks, on the
-// first disk.
+// Finds the journal that lists a disk's blocks, and returns its index in `heads`. Each disk
+// normally has its own journal, but in kvstore 0.1 all disks shared the first disk's journal.
 std::optional<size_t> journal_of(const Disks& disks, size_t number,
                                  const std::vector<std::optional<JournalTable>>& heads) {
   const DiskFile::Found& header = disks.disk(number).file().found();
@@ -45,8 +45,8 @@ std::optional<size_t> journal_of(const Disks& disks, size_t number,
   return std::nullopt;
 }
 
-// Reads the namespace versions and the list of other disks from a journal. Each disk is added to
-// `peers`, and also to `stale` if it may have missed deletions.
+// Loads namespace versions and disk states from a journal. `peers` receives all disks that the
+// journal mentions. `stale` receives those that may have missed deletions.
 void read_versions_and_peers(const JournalTable& journal, const Regions::Space& space,
                              std::set<std::string>* peers, std::set<std::string>* stale) {
   for (const auto& [key, value] : journal) {
@@ -88,9 +88,9 @@ bool Disks::wait_journaled(Nanos deadline) {
   return unjournaled_ ? void_all() : wait_for_journals(deadline);
 }
 
-// Invalidates every file header, so that the next startup discards all blocks. Without a journal,
-// this is the only way to keep deleted blocks from coming back. It works even on a full file
-// system.
+// Without a journal, deleted blocks could reappear after a restart. To prevent that, this function
+// invalidates each disk's file header, which makes the next startup discard all blocks. This works
+// even on a full file system.
 bool Disks::void_all() {
   const std::lock_guard lock(mutex_);
   voided_ = voided_ || (missing_.empty() && std::ranges::all_of(disks_, &Regions::void_blocks));
@@ -152,8 +152,8 @@ std::vector<Disks::Restoring> Disks::begin_restore(
   return outcomes;
 }
 
-// Records in every journal which disks are stale. A disk is stale if it is missing or has no
-// journal, because it cannot record block deletions.
+// A disk cannot record block deletions if it is missing or has no journal. This function marks such
+// disks as stale in the other disks' journals.
 void Disks::note_peers(const std::set<std::string>& known,
                        const std::vector<std::optional<JournalTable>>& heads) {
   JournalTable peers;

@@ -21,8 +21,8 @@ constexpr uint64_t kJoinedMax = uint64_t{512} << 10;
 // If the average range is below kDirectBytesMin, it is cheaper to read once into a bounce buffer
 // and copy.
 constexpr uint64_t kDirectBytesMin = uint64_t{128} << 10;
-// Allocating memory for the blocks can be slow. Reads are therefore submitted in batches of about
-// kStartedAtOnce bytes, so that the disk works while the next batch is allocated.
+// Disk reads are submitted in batches of about this many bytes. The disk can then work on one batch
+// while memory is allocated for the next.
 constexpr uint64_t kStartedAtOnce = uint64_t{2} << 20;
 
 using Result = TierReader::Result;
@@ -203,8 +203,8 @@ class DiskRead {
     return {chunk->bytes};
   }
 
-  // Merges the reads of blocks that are adjacent on disk. A prompt's blocks are written in reverse
-  // order, so the merged range can also grow backwards.
+  // Extends a disk read to cover adjacent blocks. The read can grow in either direction, because a
+  // prompt's blocks are written to disk in reverse order.
   void join_neighbours(ReadChunk* chunk) {
     const DiskRef first = wanted_[chunk->first].ref;
     for (; next_ < wanted_.size(); chunk->end = next_) {

@@ -14,8 +14,8 @@
 namespace kvstore {
 
 using JournalTable = std::map<std::string, std::string>;
-// RegionLines holds the journal entries of several regions: their block lists (key 'r'), access
-// times ('u') and deletions ('x'). The values point into memory that the journal owns.
+// RegionLines holds the journal entries of several regions. Keys start with 'r' for block lists,
+// 'u' for access times, and 'x' for deletions. The values point into memory that the journal owns.
 using RegionLines = std::map<std::string, std::string_view>;
 
 // Builds a journal key from a type letter and a region number. The number is big-endian, so that

@@ -17,8 +17,8 @@ namespace kvstore {
 // DiskPlace is the in-memory record of a block on disk. Its variable-length data (checksums and
 // string key) is stored separately, in DiskRegion::tails.
 struct DiskPlace {
-  // Fate is a block's eviction state. Until the state is kGone, the block is readable, and an
-  // access cancels its eviction.
+  // This enum tracks a block's progress towards eviction. In every state except kGone, the block
+  // can still be read, and an access cancels the eviction.
   enum class Fate : uint8_t {
     kGone,
     kRetained,  // The block has not been chosen for eviction.
@@ -70,8 +70,8 @@ struct DiskRegion {
   static uint64_t usable_bytes(const Gaps& gaps, uint64_t block_bytes);
 
   uint64_t retained_bytes() const;
-  // Returns the region's free ranges. If `without_victims` is set, the result also includes the
-  // space that pending evictions will free.
+  // Returns the region's free ranges. If `without_victims` is true, blocks that await eviction are
+  // treated as free space.
   Gaps find_gaps(uint64_t region_bytes, bool without_victims) const;
   void drop_unused_tails();
   // Reserves space in the smallest gap that fits, and returns the new block's index in `places`.
@@ -90,26 +90,27 @@ struct DiskRegion {
 
   State state = State::kReady;
   uint64_t generation = 0;  // `generation` increases each time the region is reused for new blocks.
-  // A block has reached the disk if its `generation` is at most `written_generation`.
+  // `written_generation` is the value that `generation` had at the region's last successful write.
   uint64_t written_generation = 0;
   uint32_t live = 0;  // `live` counts the region's readable blocks.
   std::vector<DiskPlace> places;
   // `tails` holds the checksums and string keys of all blocks in the region. A separate allocation
   // per block would be much slower, because malloc would grow the heap in 4 KiB steps.
   std::string tails;
-  // Eviction avoids this region until the counter DisksCommon::last_generation reaches this value.
+  // A region can be protected from eviction for a while. The protection ends when
+  // DisksCommon::last_generation reaches `protected_until`.
   uint64_t protected_until = 0;
-  // `metadata_changed` is true if the journal has outdated metadata for one of these blocks, such
-  // as an old last-access time.
+  // If true, some block's metadata (such as its last-access time) has changed since it was saved in
+  // the journal.
   bool metadata_changed = false;
-  // `has_spared` is true if a block's eviction was journaled and then cancelled. The block must be
-  // added to the journal again.
+  // If true, a block's eviction was cancelled after the block had been removed from the journal.
+  // The block must be added back to the journal.
   bool has_spared = false;
 
-  // `forgotten_by` identifies the journal transaction that records this region's evictions. The
-  // blocks are erased only after that transaction is durable.
+  // An eviction must be saved in the journal before any block is erased. `forgotten_by` is the
+  // number of the journal transaction to wait for.
   uint64_t forgotten_by = 0;
-  // `room_bytes` estimates the space for new blocks. It drops to 0 once the region starts to fill.
+  // While the region waits to be reused, `room_bytes` estimates its space for new blocks.
   uint64_t room_bytes = 0;
   // A region is compacted when its gaps are all too small for a new block. During compaction,
   // `packed_for` is the new block's size. Otherwise it is 0.
@@ -118,7 +119,7 @@ struct DiskRegion {
   // `memory` is the write buffer. It has the same layout as the region on disk.
   std::shared_ptr<DiskMemory> memory;
   Gaps gaps;
-  // The listed ranges still have to be written. Adjacent blocks are merged into one range.
+  // `unwritten` lists the byte ranges of the write buffer that still have to be written to disk.
   std::vector<Range> unwritten;
   // The search for an unused element of `places` starts at this index.
   uint32_t next_position = 0;

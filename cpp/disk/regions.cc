@@ -16,10 +16,9 @@ constexpr uint32_t kInMemoryMax = 3;
 // a whole region.
 constexpr uint64_t kWritePiece = uint64_t{4} << 20;
 constexpr uint64_t kWrittenAtOnce = 2 * kWritePiece;
-// Background eviction pauses once it has made room in kRegionsAheadMax regions of a disk.
+// Background eviction pauses once this many regions of a disk have room for new blocks.
 constexpr size_t kRegionsAheadMax = 8;
-// A write buffer may be too full for a large block, but still fit smaller ones. Its flush is
-// postponed if smaller blocks could fill at least 1/16 of the buffer.
+// A write buffer stays open for small blocks if at least 1/16 of it is still usable.
 constexpr uint64_t kSetAsideShare = 16;
 
 }  // namespace
@@ -114,8 +113,8 @@ std::optional<Regions::Room> Regions::take_room(uint32_t number, uint64_t length
               region.memory};
 }
 
-// Returns whether the disk has reached its limit on write buffers. Tenants with an SSD quota fill
-// separate buffers, so the limit grows while several of them are writing.
+// Returns whether the disk has reached its limit on write buffers. Each active write stream needs
+// its own buffer, so the limit grows with the number of active streams.
 bool Regions::writes_enough() const {
   const auto idle = std::ranges::count(std::span(filling_).first(kStreamsMax), kNoRegion);
   return num_in_memory_ + 1 >=
@@ -129,7 +128,7 @@ uint64_t Regions::smallest_block() const {
 
 bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
   while (!ready_.empty() && !writes_enough()) {
-    // This call uses up free space, so wake the background thread to evict more blocks.
+    // Free space is about to shrink, so wake the background eviction thread.
     common_->want_work();
     const uint32_t number = ready_.front();
     Region& region = regions_[number];
@@ -158,8 +157,8 @@ bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
   return false;
 }
 
-// Handles a write buffer that is too full for the next block. If enough space remains, the buffer
-// stays open for smaller blocks (hybrid models mix block sizes). Otherwise it is flushed.
+// Handles a write buffer that cannot fit the next block. A nearly full buffer is flushed. Any other
+// buffer stays open, because a hybrid model may send smaller blocks later.
 void Regions::set_aside(uint32_t stream, Requests* out) {
   if (filling_[stream] == kNoRegion) return;
   if (filling_[kSetAside] != kNoRegion) end_region(kSetAside, out);
@@ -220,7 +219,7 @@ void Regions::write_out(uint32_t number, Requests* out) {
   write_pieces(std::make_shared<Writing>(number), out);
 }
 
-// Queues the next writes for a region. If the disk has been closed, the region is left unfinished.
+// Queues the next writes for a region. No writes are queued after the disk has been closed.
 void Regions::write_pieces(const std::shared_ptr<Writing>& writing, Requests* out) {
   Region& region = regions_[writing->region];
   const auto has_more = [&] {
@@ -284,8 +283,8 @@ void Regions::written(const Writing& writing) {
   if (writing.error != 0) {
     region.state = State::kLost;
     if (region.packed_for != 0) {
-      // A failed compaction loses all of the region's blocks. Delete them from the journal, so that
-      // a restart cannot bring back a block that a client has removed.
+      // The write failed during compaction, so all of the region's blocks are dropped. Record that
+      // in the journal, so that they cannot reappear after a restart.
       note_absence(writing.region);
       region.forgotten_by = going_;
     }
@@ -306,7 +305,7 @@ void Regions::written(const Writing& writing) {
   ready_.push_back(writing.region);
 }
 
-// Makes the region a candidate for reuse. Regions with room for more new blocks are chosen first.
+// Makes the region a candidate for reuse. Candidates are ranked by their reclaimable space.
 void Regions::keep(uint32_t number, uint64_t block_bytes) {
   Region& region = regions_[number];
   if (region.live == 0) return begin_leaving(number);
@@ -385,8 +384,7 @@ void Regions::classify(DiskRef ref, EvictionClass eviction_class) {
   const Place* const found = place(ref);
   if (found == nullptr || found->eviction_class == eviction_class) return;
   if (found->fate != Place::Fate::kRetained && eviction_class == EvictionClass::kEvictFirst) {
-    // The block is already chosen for eviction. Calling retain() would cancel that, so set the
-    // field directly.
+    // Do not call retain() here, because it would cancel the block's pending eviction.
     regions_[ref.region].places[ref.position].eviction_class = eviction_class;
   } else {
     order_.retain({ref.region, ref.position}, found->used, eviction_class);

@@ -15,8 +15,8 @@
 // Each disk lists its blocks in a key-value journal (kvstore/journal.py), so that a restart can
 // restore them.
 //
-// New blocks are journaled in the background. Deletions and evictions must wait for the journal,
-// because a crash could otherwise bring the blocks back.
+// A deleted or evicted block must not reappear after a crash. Deletions and evictions therefore
+// wait until the journal has saved them. Adding a block does not wait for the journal.
 //
 // Threads: the class is thread-safe. Its mutex is taken after the node's locks, and is never held
 // during disk I/O.
@@ -74,8 +74,8 @@ struct DiskFound {
   EvictionClass eviction_class = EvictionClass::kUnclassified;
 };
 
-// A JournalChange sets one journal entry. If it has no value, it instead deletes all entries whose
-// keys start with `key`.
+// A JournalChange sets the journal entry `key` to `value`. A `value` of nullopt means "delete all
+// entries whose keys start with `key`".
 struct JournalChange {
   std::string key;
   std::optional<std::string> value;
@@ -139,8 +139,8 @@ class Regions {
     std::span<uint8_t> memory;
     std::shared_ptr<DiskMemory> owner;
   };
-  // Reserves space for a block in a write buffer, or returns nullopt. Sets `*later` if the caller
-  // should retry. A new buffer is started only if `may_begin` is true.
+  // Reserves space for a block in a write buffer. `may_begin` allows the call to start a new
+  // buffer. On failure, it returns nullopt, and `*later` says whether to retry.
   // REQUIRES: the block is no larger than a region.
   std::optional<Room> reserve(uint64_t length, uint32_t stream, bool may_begin, bool* later);
   // Makes a reserved block readable. If memory runs out, it aborts the block and returns false.
@@ -159,8 +159,8 @@ class Regions {
   void hold_back();
   void go_on();
   void close();
-  // Permanently disables a disk that has no journal. Pass `keep_lock` to keep the file locked for a
-  // later void_blocks() call.
+  // Permanently disables a disk that has no journal. If `keep_lock` is true, this process keeps its
+  // lock on the disk's file, so that it can still call void_blocks().
   void leave_out(bool keep_lock);
   bool void_blocks();  // Invalidates the file header, so that the next start empties the disk.
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
@@ -172,16 +172,16 @@ class Regions {
   // Neither value ever decreases.
   RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas);
   void classify(DiskRef ref, EvictionClass eviction_class);
-  // Makes eviction avoid the block's region for a while. Eviction still uses the region if it finds
-  // no good alternative.
+  // Protects the block's whole region from eviction for a while, on a best-effort basis.
   void protect(DiskRef ref);
   // Sets whether the node should pin this block again after a restart. Call
   // journal_changed_metadata() afterwards to save the change.
   void set_kept(DiskRef ref, bool kept);
   // A Source says where to read a block from. Both fields are empty if the block is unreadable.
   struct Source {
-    std::shared_ptr<DiskMemory> memory;  // This is set while the block is in a write buffer.
-    // For a block on disk, this is the file offset of its region.
+    // If the block is still in a write buffer, `memory` points to that buffer.
+    std::shared_ptr<DiskMemory> memory;
+    // If the block is on disk, `offset` says where the block's region starts in the file.
     std::optional<uint64_t> offset;
   };
   Source source_of(const DiskFound& block) const;
@@ -190,11 +190,10 @@ class Regions {
   void count_read(uint64_t bytes, int error);
 
   // ---- eviction and removal
-  // Erases a block and returns its length, or 0 if it was already gone. The call also queues a
-  // journal entry for the deletion. Pass `already_journaled` to skip that entry.
+  // Erases a block and returns its length, or 0 if it was already gone. The deletion is added to
+  // the journal unless `already_journaled` is true.
   int64_t erase(DiskRef ref, bool already_journaled = false);
-  // This struct lists the blocks to drop from a region, either because they were chosen for
-  // eviction or because writing them has failed.
+  // This struct lists the blocks that a region must drop because of an eviction or a write error.
   struct Leaving {
     uint32_t disk = 0;
     uint32_t region = 0;
@@ -206,8 +205,8 @@ class Regions {
   bool is_leaving(DiskRef ref) const;
   // Returns the blocks that compaction must move, or nothing if the region needs no compaction.
   std::vector<DiskFound> blocks_to_pack(uint32_t region) const;
-  // Writes a region back to disk after compaction has moved its blocks together in `memory`.
-  // `blocks` gives their new offsets. The region accepts new blocks once the write completes.
+  // Starts writing a compacted region to disk. `memory` holds the region's new contents, and
+  // `blocks` gives each block's new offset.
   void write_packed(std::span<const DiskFound> blocks, std::shared_ptr<DiskMemory> memory,
                     uint32_t bytes);
   Stamp next_victim() const { return next_victim_.load(std::memory_order_relaxed); }
@@ -229,21 +228,21 @@ class Regions {
   std::vector<std::string> words(Nanos until);
   void say(std::string line);
   void journaled(uint64_t number);
-  // Queues a journal entry, and returns its transaction number. Later calls of wait_journaled()
-  // wait for this entry too.
+  // Adds an entry to the next journal transaction, and returns that transaction's number. Call
+  // wait_journaled() to wait until the entry is durable.
   uint64_t note(std::string key, std::string value);
   uint64_t last_journaled() const;  // Returns the number of the last durable transaction.
   // Queues journal updates for blocks whose metadata has changed, such as their last-access time.
   void journal_changed_metadata();
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
-  // Waits until the journal has saved all block deletions so far. With `all`, it waits for every
-  // other change too. Returns false if the wait times out or the `given_up` callback cancels it.
+  // Waits until pending block deletions are saved in the journal. If `all` is true, it waits for
+  // changes of every kind. Returns false on timeout, or if the caller cancels through `given_up`.
   bool wait_journaled(Nanos deadline, bool all = false, const std::function<bool()>& given_up = {});
-  // At startup, call begin_empty() to discard the blocks on the disk. To keep them, call
+  // Discards the disk's blocks at startup. A caller that wants to keep the blocks uses
   // begin_restore(), restore() and end_restore() instead.
   void begin_empty(uint64_t last_number, bool new_id);
   // Prepares to restore the disk's blocks. `head` is the disk's metadata from the journal. Returns
-  // a batch size: 4 means "call restore() for regions 0-3, for regions 4-7, and so on".
+  // how many consecutive regions each restore() call should cover, starting from region 0.
   uint64_t begin_restore(const JournalTable& head);
   // This callback opens a namespace, and raises its version to at least `version`. It returns null
   // on failure.
@@ -269,14 +268,14 @@ class Regions {
   // This struct describes how the disk was divided into regions before this restart.
   struct Cut {
     uint64_t region_bytes = 0;
-    // kvstore 0.1 numbered its regions round-robin across all disks. For a journal from that
-    // release, `in_turn` is the number of disks. Otherwise it is 1.
+    // `in_turn` is the number of disks that shared one journal, which is normally 1. In kvstore
+    // 0.1, all disks shared a journal, and regions were numbered round-robin across the disks.
     uint32_t in_turn = 1;
     // `differs` is true if the region layout has changed since the journal was written.
     bool differs = false;
   };
-  // I/O callbacks share this state, because on a hung disk they can outlive the Regions object. The
-  // destructor of Regions sets `regions` to null.
+  // A slow I/O request may complete after the Regions object has been destroyed. The request's
+  // callback uses this struct to check whether the object still exists.
   struct Alive {
     std::mutex mutex;
     Regions* regions;
@@ -315,7 +314,7 @@ class Regions {
   const Place* place(DiskRef ref) const;
   void turn_off(const std::string& why, int error = 0);
   void turn_on();
-  // The next methods are defined in regions_journal.cc, and also require mutex_.
+  // The following methods are defined in regions_journal.cc. REQUIRES: mutex_ is held.
   void note_region(uint32_t number);
   void journal_metadata(uint32_t number, const RegionTable& table);
   void note_removal(DiskRef ref);
@@ -348,20 +347,21 @@ class Regions {
   std::vector<Region> regions_;
   ReuseOrder order_{regions_, file_->region_bytes()};
   std::deque<uint32_t> ready_;
-  // `leaving_` is a FIFO queue of the regions that have blocks to evict. After a failed write, the
-  // affected region jumps to the front.
+  // `leaving_` is a queue of the regions that have blocks to drop. Regions with write errors come
+  // first.
   std::deque<uint32_t> leaving_;
   // `room_bytes_` is the total free space of the regions in ready_ and leaving_.
   uint64_t room_bytes_ = 0;
-  // A region that is too full for a large block may still fit smaller ones. filling_[kSetAside]
-  // holds one such region, so that its space is not wasted.
+  // kSetAside is an extra slot in `filling_`. The slot holds a partly filled region that stays open
+  // for small blocks, so that its remaining space is not wasted.
   static constexpr uint32_t kSetAside = kStreamsMax;
-  // Each group of tenants (a "stream") writes to its own region. filling_[stream] is that region.
+  // Writes are grouped by tenant into "streams". filling_[i] is the region that stream i is
+  // filling.
   std::array<uint32_t, kStreamsMax + 1> filling_;
-  // `set_aside_by_` identifies the group of tenants that may write to filling_[kSetAside].
+  // `set_aside_by_` is the index of the stream that owns the region in filling_[kSetAside].
   uint32_t set_aside_by_ = 0;
-  // A gap is worth using only if it fits the smallest recent block. `smallest_` holds that block
-  // size for the current region [0] and for the previous region [1].
+  // `smallest_` holds the size of the smallest new block in each of the last two regions, newest
+  // first. It is used to estimate how much free space is usable.
   std::array<uint64_t, 2> smallest_{UINT64_MAX, UINT64_MAX};
   // `waiting_bytes_` is the size of a block that is waiting for space. The next eviction tries to
   // free that many contiguous bytes.
@@ -378,12 +378,13 @@ class Regions {
   // `taken_` is the sequence number of the last journal transaction that next_batch() returned.
   uint64_t taken_ = 0;
   Nanos taken_at_ = 0;
-  // All deletions so far are durable once the journal has committed transaction number `going_`.
+  // `going_` is the number of the journal transaction that wait_journaled() waits for by default.
+  // It covers all block deletions so far.
   uint64_t going_ = 0;
   uint64_t journaled_ = 0;
   unsigned failed_reads_ = 0;
-  // `names_region_` is true if the next journal transaction lists newly written blocks. Their data
-  // may still be in the disk's volatile cache, so next_batch() syncs the file first.
+  // A block's data must be durable before the journal lists the block. This flag therefore tells
+  // next_batch() to sync the data file before the next journal transaction.
   bool names_region_ = false;
   bool left_out_ = false;
   bool probing_ = false;

@@ -59,7 +59,7 @@ std::shared_ptr<Fabric::UcxConnection> Fabric::take_connection(const std::string
     connection->lost |=
         connection->owed > 0 && monotonic_now() - connection->moved >= timing.network.rdma_drain;
     if (!connection->lost) break;
-    // A lost connection that is still in use is closed later, by its last user.
+    // The connection is broken. Close it now if it is idle. Otherwise its last user will close it.
     if (connection->users == 0) close(*connection);
     connection = nullptr;
   }
@@ -77,7 +77,7 @@ std::shared_ptr<Fabric::UcxConnection> Fabric::open_connection(const std::string
     auto connection = std::make_shared<UcxConnection>(library_, address, reader_);
     if (!open_endpoint(*connection)) return nullptr;
     if (connection->reads) return connection;
-    // One-sided reads are unavailable, so reconnect with a dedicated UCX worker that emulates them
+    // This connection does not support RDMA reads. Replace it with a connection that emulates them
     // with messages.
     close(*connection);
   }
@@ -117,8 +117,8 @@ void Fabric::give_connection(std::shared_ptr<UcxConnection> connection) {
   drain();
 }
 
-// Closes idle connections that are no longer needed. Outstanding replies are received first,
-// because a peer running UCX 1.13 crashes if it replies on a closed connection.
+// Closes connections that are no longer needed. A connection stays open while the peer is still
+// replying, because closing it would crash a peer that runs UCX 1.13.
 bool Fabric::drain() {
   const Nanos now = monotonic_now();
   const auto busy = [&](const std::shared_ptr<UcxConnection>& connection) {
@@ -151,15 +151,15 @@ bool Fabric::drain() {
 // as long as the peer is alive.
 bool Fabric::outlives_idling(UcxConnection& connection) {
   if (!connection.reads || connection.posted > 0) return false;
-  // Poll repeatedly, because UCX checks that the peer is alive only on every 32nd poll.
+  // UCX checks for a dead peer only once every 32 polls, so a single poll is not enough.
   for (int step = 0; step < kStepsMax && !connection.lost; ++step)
     library_.progress(connection.worker);
   connection.moved = monotonic_now();
   return !connection.lost;
 }
 
-// Force-closes the connection's UCX endpoint. Reads in flight do not end immediately: UCX completes
-// each one later, when the NIC can no longer write to its buffer.
+// Closes the connection's UCX endpoint by force. The NIC may still write to the buffers of pending
+// reads, until UCX reports that those reads have ended.
 void Fabric::cut(UcxConnection& connection) {
   connection.lost = true;
   if (connection.endpoint == nullptr) return;
@@ -184,7 +184,8 @@ void Fabric::close(UcxConnection& connection) {
   --num_workers_;
 }
 
-// Returns the unpacked remote key, or null if the key is invalid or the cache is full.
+// Unpacks an RDMA remote key and caches it. Returns null if the key is invalid or the cache is
+// full.
 void* Fabric::key_of(UcxConnection& connection, const std::string& packed) {
   const auto known = connection.keys.find(packed);
   if (known != connection.keys.end()) return known->second;
@@ -247,9 +248,8 @@ Io Fabric::pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& 
   return ended;
 }
 
-// Performs one-sided RDMA reads. The NIC must not write to the caller's buffers after this function
-// returns. So even after a timeout, the function waits until UCX has completed or failed every read
-// in flight.
+// Performs one-sided RDMA reads. The function always waits for pending reads to end, even after a
+// timeout. Otherwise the NIC could write to buffers that the caller has already reused.
 Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
                         std::span<const Copy> copies, const Deadline& wait) {
   Reading reading{connection};
@@ -359,8 +359,8 @@ size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
 struct Fabric::Answer {
   struct Header {
     uint32_t question;
-    // Each reply carries one of the requested byte ranges, and `range` is its index. If the memory
-    // is not registered, the peer sends kInFlightMax as an error code.
+    // `range` is the index of the requested byte range that this reply carries. The special value
+    // kInFlightMax means that the range is outside the sender's registered memory.
     uint32_t range;
   };
   Fabric& fabric;
@@ -409,14 +409,13 @@ int8_t Fabric::take_answer(void* of, const void* header, size_t header_bytes, vo
   connection.moved = monotonic_now();
   Answer::Header about{};
   if (header_bytes == sizeof about) std::memcpy(&about, header, sizeof about);
-  // Drop a reply to a read that has been abandoned.
+  // Ignore this reply if no read is waiting for it any more.
   if (about.question != connection.question || connection.asked.empty()) return kUcxDone;
   const bool whole = (origin->mask & kStillToCome) == 0;
   if (whole && about.range < connection.asked.size() &&
       connection.asked[about.range].bytes == bytes) {
     std::memcpy(connection.asked[about.range].target, data, bytes);
-    // This buffer is now filled. Set its expected length to an impossible value, so that a
-    // duplicate reply fails the length check above.
+    // Mark this range as received, so that a duplicate reply fails the length check above.
     connection.asked[about.range].bytes = UINT64_MAX;
     --connection.awaited;
   } else {

@@ -1,5 +1,5 @@
-// The wire headers define the messages between clients, nodes and masters (docs/wire.md). Messages
-// are plain values. Nothing here touches a socket, and decoding depends only on its input.
+// The wire*.h files define the messages between clients, nodes and masters (docs/wire.md). Messages
+// are plain values. These files do no I/O, and decoding depends only on its input.
 //
 // A frame has a fixed header, a body of fields, and a payload of raw block bytes. The header gives
 // the payload's length. Numbers are little-endian. The decoder rejects truncated messages, trailing
@@ -174,15 +174,15 @@ struct Hello {
   // The client sends zero to start a new session. It sends an existing session's id to reconnect or
   // to add a data connection.
   Id session;
-  // `epoch` is the random id that the node picked at startup, or zero if the client has not seen it
-  // yet.
+  // Each node picks a random id, its epoch, at startup. A reconnecting client sends the epoch that
+  // it last saw, and a new client sends zero.
   uint64_t epoch = 0;
-  // The record is the serialised description of the client's namespace (model, layout, tenant and
-  // so on). Its SHA-256 identifies the namespace.
+  // `record` describes the client's namespace (model, layout, tenant and so on). The SHA-256 of
+  // this description identifies the namespace.
   std::string record;
   uint64_t part_bytes = 0;
-  // A namespace may have a secret salt, which the client never sends. In that case, the client
-  // computes the namespace's hash itself and sends it in `digest`.
+  // The server normally computes the namespace's hash. If the namespace has a secret salt, the
+  // client computes the hash instead and sends it here, to avoid revealing the salt.
   std::string digest{};
   // A client that authenticates with a tenant's token names the tenant here.
   std::string tenant{};
@@ -199,8 +199,8 @@ struct Challenge {
   Nonce nonce{};
   Digest proof{};
   uint64_t epoch = 0;
-  // A server may accept several tokens, for example during a rotation. `proof` covers the first
-  // token, and `other_proofs` covers the rest (since wire version 2).
+  // A server may accept several access tokens, and must prove that it knows each one.
+  // `other_proofs` holds the proofs for all tokens after the first (since wire version 2).
   std::vector<Digest> other_proofs{};
   void fields(auto& c) {
     c(version)(nonce)(proof)(epoch);

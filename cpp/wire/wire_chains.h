@@ -8,8 +8,8 @@ namespace kvstore::wire {
 
 // ---- registering a long prefix (node/registered_prefixes.h) -------------------------------------
 
-// A `Chain` request registers a prompt prefix with the node, so that later puts can send a short id
-// instead of the prefix's keys. It also marks the blocks as recently used.
+// This request registers a prompt prefix with a node, and marks the prefix's blocks as recently
+// used. Later puts can then send a short id instead of all the prefix's keys.
 struct Chain {
   static constexpr Type kType = Type::kChain;
   // To extend a prefix that it sent earlier, the client puts that prefix's id in `after`. Zero
@@ -17,8 +17,8 @@ struct Chain {
   uint64_t after = 0;
   std::vector<BlockKey> keys{};
   std::vector<uint16_t> depths{};  // depths[i] is the position of block keys[i] in the prompt.
-  // If true, the keys are the blocks that the client is storing now. If false, they are the earlier
-  // blocks of the same prompt.
+  // If true, the request counts as a use of these blocks. The client sets this flag for the blocks
+  // that it is storing, but not for the prompt's earlier blocks.
   bool used = false;
   uint8_t replicas = 1;  // `replicas` is the number of copies that the client wants of each block.
   // If true, the client is a prefill engine. The node should keep the blocks until a decode engine
@@ -45,14 +45,14 @@ inline constexpr uint32_t kGroupsMax = 1024, kSizesMax = 8;
 // Each KV cache group has its own block keys, but the client sends only one list of keys per
 // prompt. A `Group` tells the server how to compute one group's keys from that list.
 struct Group {
-  // The server XORs each key with `mask`, so that different KV groups get different keys. It then
-  // writes the TP rank and TP size into the key's last bytes.
+  // Each KV group has its own `mask`. To compute a block's key, the server XORs the prompt's key
+  // with the mask, and then writes the TP rank and TP size into the last bytes.
   BlockKey mask{};
-  // `step` is this KV group's block size, as a multiple of the base block size. For example, with a
-  // step of 4 the group uses every fourth key of the prompt.
+  // `step` is the number of prompt keys that one block of this KV group spans. For example, with a
+  // step of 4 the group uses every fourth key.
   uint32_t step = 1;
-  // A sliding-window group needs only the end of the prefix that matched in groups[0]. The server
-  // checks the last `reach` keys of that prefix, or all of them if `reach` is zero.
+  // Sliding-window attention needs only the tail of the matched prefix. `reach` is the length of
+  // that tail, counted in keys. Zero makes the server look up the whole prompt.
   uint32_t reach = 0;
   // The server looks for blocks stored at each of these tensor-parallel sizes, in order.
   std::vector<uint16_t> sizes{};
@@ -64,8 +64,8 @@ struct Group {
 // `Writers` is the lookup result for one KV group. For each block, it gives the TP size of the
 // engine that stored the block, or zero for a miss.
 struct Writers {
-  // A TP size matches only if all its ranks have stored the block. The server tries the requested
-  // sizes in order, and returns the first match.
+  // sizes[i] is the TP size at which block i is fully stored (by all ranks). If several sizes
+  // qualify, the earliest one in Group::sizes wins.
   std::vector<uint16_t> sizes;
   void fields(auto& c) { c.list(sizes, kBatchBlocksMax); }
 };
@@ -76,15 +76,15 @@ struct MatchGroups {
   std::vector<Group> groups;
   // If true, this lookup counts in the hit statistics. Only the blocks of groups[0] are counted.
   bool counted = false;
-  // The matched prefix normally ends at the first missing block. If `gaps` is true, it extends to
-  // the last cached block of groups[0].
+  // If true, the matched prefix may contain missing blocks. It then ends at the last cached block
+  // of the first KV group.
   bool gaps = false;
   uint32_t block_tokens = 0;
   void fields(auto& c) { c.list(keys).list(groups, kGroupsMax, 44)(counted)(gaps)(block_tokens); }
 };
 struct GroupsMatched {
   static constexpr Type kType = Type::kGroupsMatched;
-  std::vector<Writers> writers;  // There is one entry per KV group.
+  std::vector<Writers> writers;  // writers[i] is the lookup result for KV group i.
   uint32_t on_disk = 0;          // `on_disk` is the number of hit blocks that are on the SSD tier.
   uint32_t namespace_version = 0;
   void fields(auto& c) { c.list(writers, kGroupsMax, 4)(on_disk)(namespace_version); }

@@ -29,7 +29,9 @@ struct NodeCounts {
   uint64_t requested = 0;  // `requested` is the number of blocks looked up since the node started.
   uint64_t hits = 0;
   uint64_t disk_bytes = 0;  // `disk_bytes` is the total size of the node's blocks on SSD.
-  uint64_t disk_id = 0;  // The SSD tier's id survives restarts. Zero means that there is no tier.
+  // `disk_id` identifies the node's persistent storage: its SSD tier, or else a DRAM pool that
+  // survives restarts. Zero means that the node has neither.
+  uint64_t disk_id = 0;
   bool disk_on = false;
   void fields(auto& c) { c(used_bytes)(blocks)(requested)(hits)(disk_bytes)(disk_id)(disk_on); }
 };
@@ -63,7 +65,7 @@ struct Locate {
   static constexpr Type kType = Type::kLocate;
   std::vector<BlockKey> keys;
   bool run = true;       // If true, the lookup stops at the first missing block.
-  bool counted = false;  // If true, the lookup counts as a prefix match in the hit statistics.
+  bool counted = false;  // If true, the master includes this lookup in its hit statistics.
   // `map_version` is the version of the client's cached node list. If it is outdated, the master
   // sends a new list.
   uint64_t map_version = 0;
@@ -72,11 +74,11 @@ struct Locate {
   bool wants_states = false;
   void fields2(auto& c) { c(wants_states); }
   std::vector<uint32_t> slow{};  // The caller avoids these nodes because they are slow.
-  // These two fields affect only the hit statistics. `block_tokens` is the block size in tokens.
-  // `held_max` caps the hit count, because another TP rank may have cached fewer blocks.
+  // The master uses these fields for its hit statistics. `block_tokens` is the number of tokens per
+  // block. `held_max` limits the hit count to the prefix that the other TP ranks have cached.
   uint32_t block_tokens = 0, held_max = UINT32_MAX;
-  // A prefix match may skip the start of a prompt, but the master's eviction policy needs to see
-  // the whole prompt. The client therefore sends the skipped keys in `head`.
+  // A lookup may start in the middle of a prompt. `head` then holds the prompt's earlier keys,
+  // because the master's eviction policy needs the whole prompt.
   std::vector<BlockKey> head{};
   void fields3(auto& c) { c.list(slow, kNodesMax)(block_tokens)(held_max).list(head); }
   // The client asks for the complete list of the cluster's nodes, because it is about to remove or
@@ -86,8 +88,8 @@ struct Locate {
   // of them.
   std::vector<Group> groups{};
   bool gaps = false;
-  // `rank` is the client's TP rank. The reply gives block locations only for this rank, and only
-  // for the first KV group.
+  // `rank` is the client's TP rank. The reply says which nodes hold this rank's blocks of the first
+  // KV group.
   uint16_t rank = 0;
   // `without` lists the nodes that the client cannot reach. The master ignores their blocks when it
   // looks up the KV groups.
@@ -130,11 +132,11 @@ struct Located {
   // `member_records` is a hash of the cluster's node list. Masters with the same list send the same
   // hash.
   uint64_t member_records = 0;
-  // If true, some offline nodes may still hold blocks. Clients must then also send their remove
-  // requests to the master, which saves them for those nodes.
+  // If true, some offline nodes may still hold blocks. A client that removes blocks must then tell
+  // the master, which tells those nodes when they return.
   bool any_forgotten = false;
-  // If true, the node list comes from persistent storage and is complete. This requires wire
-  // version 4 or later on every node.
+  // If true, the master keeps the node list in persistent storage, so the list is complete. This
+  // guarantee needs nodes with wire version 4 or later.
   bool durable = false;
   // The master fills in `complete_in`, `forgotten` and `quiet` only if the client asks for them
   // with Locate::wants_membership.
@@ -142,14 +144,14 @@ struct Located {
   // A master that has just started may not know all the nodes yet. `complete_in` is how much longer
   // it waits for them to join. Zero means that its node list is complete.
   Nanos complete_in = 0;
-  // `forgotten` holds the ids (epochs) of offline nodes. They are no longer in the node list, but
-  // they may come back with blocks of the client's namespace.
+  // `forgotten` holds the ids (epochs) of offline nodes that the master has dropped from its node
+  // list. Those nodes may still hold blocks of the client's namespace.
   std::vector<uint64_t> forgotten{};
-  // If true, the master's index lists every stored block. The master promises this only if all
-  // nodes are healthy, none has an SSD, and no copies between nodes are pending.
+  // A cluster is "quiet" if all nodes are healthy, none has an SSD, and no blocks are waiting to be
+  // replicated. A client can then trust the master's index to list every stored block.
   bool quiet = false;
-  // For each requested KV group, `writers` says which blocks are cached, and at which TP size. It
-  // is empty while the master is still building its index.
+  // writers[i] is the lookup result for KV group i. The list is empty while the master is still
+  // building its index.
   std::vector<Writers> writers{};
   std::vector<uint32_t> holders{};  // `holders` lists the nodes that hold the matched blocks.
   // `hits` is the number of block hits that this lookup added to the master's statistics.
@@ -185,16 +187,16 @@ struct NodesAre {
   // These nodes are restarting with their DRAM pool preserved, and the master still expects them
   // back.
   std::vector<uint32_t> restarting{};
-  // `map_version` is the version of the node list. An even number means that the list may be
-  // incomplete, for example because the master has just started.
+  // `map_version` is the version of the node list. Its lowest bit is a flag: 0 means that the list
+  // may be incomplete, for example because the master has just started.
   uint64_t map_version = 1;
   void fields3(auto& c) {
     c.list(slow, kNodesMax).list(restarting, kNodesMax);
     for (ClusterNode& node : nodes) node.fields3(c);
     c(map_version);
   }
-  // This field lists the nodes that are marked as down. Requests to remove blocks do not wait for
-  // them.
+  // `absent` lists the nodes that are marked as down. A client does not wait for these nodes when
+  // it removes blocks.
   std::vector<uint32_t> absent{};
   void fields5(auto& c) { c.list(absent, kNodesMax); }
 };
@@ -215,11 +217,11 @@ struct NamespaceVersion {
 // master. The master saves the keys, and tells those nodes to remove the blocks when they rejoin.
 struct Defer {
   static constexpr Type kType = Type::kDefer;
-  // If true, the nodes must unpin the blocks instead of removing them. This applies to pins that
-  // were made with keep=True.
+  // This request normally removes blocks. If `unpins` is true, it only releases their persistent
+  // pins (those made with keep=True).
   bool unpins = false;
   std::vector<BlockKey> keys;
-  // Each node is identified by its epoch, the random id that it picks at startup.
+  // `members` lists the offline nodes by epoch. An epoch is the id that a node picks at startup.
   std::vector<uint64_t> members;
   void fields(auto& c) { c(unpins).list(keys).list(members, kNodesMax); }
 };
@@ -227,8 +229,8 @@ struct Deferred {
   static constexpr Type kType = Type::kDeferred;
   // `error` says why the master could not save the client's request. It is empty on success.
   std::string error;
-  // `member_records` is a hash of the current node list. A node may join while the client is
-  // removing blocks. The client then sees the hash change, and sends its request to that node too.
+  // `member_records` is a hash of the current node list. The client uses it to check whether a node
+  // joined while blocks were being removed.
   uint64_t member_records = 0;
   void fields(auto& c) { c(error)(member_records); }
 };
@@ -240,8 +242,8 @@ struct Missed {
   uint64_t name = 0;
   std::string digest;  // The digest identifies the namespace.
   bool unpins = false;
-  // If true, the node must remove (or unpin) every block of the namespace. The master sets this
-  // flag when its backlog of keys for an offline node grows too large.
+  // If true, this request applies to every block of the namespace. The master sets this flag when
+  // there are too many keys to list.
   bool all = false;
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(name)(digest, 32)(unpins)(all).list(keys); }
@@ -260,8 +262,8 @@ struct Join {
   std::vector<uint64_t> storage{};
   void fields4(auto& c) { c.list(storage, kStorageIdsMax); }
   std::vector<DiskHistory> disks{};
-  // A node that rejoins after a long absence sends the cluster's id here. This warns the master
-  // that the node's blocks may be stale.
+  // `membership_id` is normally zero. After a long disconnection, a node sets it to the cluster's
+  // id to say "I was a member before, so my blocks may be stale".
   uint64_t membership_id = 0;
   std::string release{};  // The node runs this kvstore release, such as "0.5.0".
   void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(membership_id)(release, 64); }
@@ -275,8 +277,8 @@ struct Joined {
   std::vector<NamespaceVersion> namespaces{};
   void fields3(auto& c) { c.list(namespaces, kNamespacesMax, 8); }
   std::vector<std::string> paths{};  // A master with several addresses lists them here.
-  // These blocks were removed while the node was down. The node drops them before it reports what
-  // it holds.
+  // `missed` lists the blocks that clients removed while the node was down. The node must drop its
+  // copies before it reports its blocks to the master.
   std::vector<Missed> missed{};
   void fields4(auto& c) {
     c.list(paths, kPathsMax, 4, kAddressBytesMax).list(missed, kMissedMax, 18);
@@ -303,8 +305,8 @@ struct StripeReport {
   StripeItems<uint8_t> held;
   void fields(auto& c) { c(stripe)(begins)(ends).list(keys).list(held, kReportKeysMax); }
 };
-// A node can restart without losing its cached blocks. `Restart` tells the master how far such a
-// restart has got.
+// A node can restart without losing its cached blocks. This struct reports the progress of such a
+// restart to the master.
 struct Restart {
   // A node that is about to restart with its DRAM preserved asks the master to wait for it.
   // `away_for` is how long to wait, in nanoseconds.
@@ -323,8 +325,8 @@ struct Report {
   std::vector<StripeReport> stripes;
   // `namespaces` lists the namespaces that are new or have a new version.
   std::vector<NamespaceVersion> namespaces;
-  // Each change to a namespace's version has a sequence number. `updates_seen` is the last number
-  // that the node has received. The master replies with the later changes.
+  // The master gives each namespace update a sequence number. `updates_seen` is the last number
+  // that the node has received, so the master sends only newer updates.
   uint64_t updates_seen = 0;
   void fields(auto& c) {
     c(node)(counts)(leaves).list(stripes, kStripes * 1024, 14);
@@ -340,14 +342,14 @@ struct Report {
   // The master keeps a list of revoked access tokens. `revocations_seen` is the version of that
   // list that the node last received.
   uint64_t revocations_seen = 0;
-  // `matches` holds the other masters' hit statistics. Masters do not connect to each other, so the
-  // node passes the statistics on.
+  // Masters do not connect to each other, so nodes relay hit statistics between them. `matches`
+  // holds the statistics that this node has received from other masters.
   std::vector<MasterMatches> matches{};
   Restart restart{};
   std::vector<EvictionRecord> eviction_records{};
   uint8_t policy = 0;
-  // The adaptive eviction policy needs the node's DRAM capacity and mean block size. A node sends
-  // zeros if it is draining or uses another policy.
+  // `planned_bytes` is the node's DRAM capacity, and `block_bytes` is its mean block size. Both are
+  // zero if the node is draining or does not use adaptive eviction.
   uint64_t planned_bytes = 0, block_bytes = 0;
   // The leading master plans evictions, so it must see every prompt that clients look up. Some
   // lookups go to standby masters. The node forwards those prompts to the leader in this field.
@@ -359,10 +361,10 @@ struct Report {
     for (NamespaceUsage& use : usage) c(use.dram_evictions)(use.ssd_evictions);
     c.list(prompts, kPromptKeysMax, 5);
   }
-  // The master saves the remove requests that a node misses while it is down. `applied` holds the
-  // ids (Missed::name) of the requests that the node has now carried out durably.
+  // A node that rejoins must catch up on the block removals that it missed. `applied` lists the ids
+  // (Missed::name) of the removals that are now complete and durable.
   std::vector<uint64_t> applied{};
-  // If true, the node currently evicts the blocks that the master's adaptive policy chooses.
+  // If true, the node is currently following the master's eviction plan.
   bool follows_plan = false;
   // `gain_ppm` is how much adaptive eviction improves the hit ratio over LRU, in parts per million.
   // The value comes from the leading master.
@@ -377,8 +379,9 @@ struct Report {
   // recognise an old snapshot of a disk.
   std::vector<DiskHistory> disks{};
   bool stops = false;  // If true, the node has stopped serving, and this is its last report.
-  // If a node's SSD journal falls behind, a restart could bring back deleted blocks. The node then
-  // sends a nonzero id here, which means "wipe my disks if I restart" (node/stale_mark.h).
+  // If an SSD is too slow to record deletions, deleted blocks could reappear after a restart. To
+  // prevent that, the node sends a nonzero `stale_mark`, which means "wipe my disks if I restart"
+  // (node/stale_mark.h).
   uint64_t stale_mark = 0;
   // `disks_full` is the number of SSD cache directories whose file system is full.
   uint32_t disks_full = 0;
@@ -411,18 +414,19 @@ struct Reported {
   // `revocations_seen` is the version of the master's list of revoked access tokens. It is zero
   // until the master has loaded the list.
   uint64_t revocations_seen = 0;
-  MasterMatches matches{};  // The node relays these hit statistics to the other masters.
+  // `matches` holds this master's hit statistics. The receiving node relays them to other masters.
+  MasterMatches matches{};
   EvictionPlan evictions{};
-  // `prompts` lists the prompts that clients recently looked up on this standby master. The node
-  // relays them to the leader, which plans evictions.
+  // A standby master uses this field to send recently requested prompts to a node. That node
+  // forwards them to the leading master, which needs them to plan evictions.
   std::vector<Prompt> prompts{};
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen)(matches)(evictions);
     for (Order& order : copies.orders) c.list(order.paths, kPathsMax, 4, kAddressBytesMax);
     c.list(prompts, kPromptKeysMax, 5);
   }
-  // `member_records` is a hash of the cluster's node list. The node passes it on to clients, so
-  // that they can check their own lists while the masters are down.
+  // `member_records` is a hash of the cluster's node list. Nodes forward the hash to clients. A
+  // client can then validate its cached node list even while the masters are down.
   uint64_t member_records = 0;
   // If true, the node has fully joined. The master has saved it in the node list, and has told it
   // which blocks were removed while it was down.
@@ -434,10 +438,10 @@ struct Reported {
     copies.fields4(c);
     matches.fields4(c);
   }
-  // `membership_id` is the cluster's random id. It is zero until the master has persisted this
-  // node's membership.
+  // `membership_id` identifies the cluster. The master sends zero until it has saved this node in
+  // its persistent node list.
   uint64_t membership_id = 0;
-  // Once the master has persisted the node's Report::stale_mark, it echoes the value here.
+  // The master echoes Report::stale_mark here, to confirm that it has saved the mark durably.
   uint64_t stale_mark = 0;
   void fields5(auto& c) {
     c(membership_id)(stale_mark);

@@ -132,7 +132,7 @@ class Coder {
   // Encodes or decodes a list. `item_bytes` is the minimum encoded size of an element, so the
   // decoder can reject an impossible count before allocating memory.
   //
-  // In a list of strings or lists, `item_max` limits the length of each element.
+  // If the elements are themselves strings or lists, `item_max` limits their length.
   template <class Items, class... Max>
   Coder& list(Items& items, uint32_t items_max,
               size_t item_bytes = sizeof(typename Items::value_type), Max... item_max) {
