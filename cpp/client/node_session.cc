@@ -35,8 +35,7 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
     if (!session->install(std::move(opened), failure)) return nullptr;
   } else {
     if (options.wait || failure->io == Io::kRefused) return nullptr;
-    // A handshake timeout may only mean that the node is slow. Do not mark it as down, so that
-    // calls can still wait for it.
+    // A handshake can time out just because the node is slow, so do not mark the node as down.
     if (options.member && failure->io == Io::kTimedOut) {
       session->health_.on_timeout(began, monotonic_now());
       session->health_.on_probe();
@@ -55,8 +54,8 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
 }
 
 void NodeSession::leave(bool views_open) {
-  // If leases remain, we need the control connection to release them. Wait longer in that case,
-  // because a timeout would close the connection.
+  // If the Leave request times out, its connection closes. Use a longer timeout if the client still
+  // has leases to release over that connection.
   const Nanos deadline =
       (views_open || !pending_releases_.fit_into_socket() ? default_wait() : cleanup_wait())
           .deadline;
@@ -70,8 +69,7 @@ void NodeSession::leave(bool views_open) {
   const Io io = control->ask(wire::Leave{}, &left, {deadline});
   lock.lock();
   connecting_ = false;
-  // If the Leave request failed, let the connection close. That tells the node that the client is
-  // gone.
+  // If the Leave request failed, close the connection so that the node sees the client go.
   if (io == Io::kDone) control_ = std::move(control);
 }
 
@@ -145,7 +143,7 @@ std::shared_ptr<Mapping> NodeSession::map_pool(Link& control, Failure* failure) 
   if (passed.size() != 2) return nullptr;
   const auto wake = [maintenance = std::weak_ptr(maintenance_),
                      session = static_cast<const void*>(this)] {
-    // The maintenance thread may already be gone, because a lease can keep this callback alive.
+    // This callback can outlive the maintenance thread, so check that the thread still exists.
     if (const auto alive = maintenance.lock()) alive->wake(session);
   };
   return Mapping::map(passed[0], passed[1], welcome.pool_bytes, welcome.header_bytes, wake,
@@ -153,7 +151,7 @@ std::shared_ptr<Mapping> NodeSession::map_pool(Link& control, Failure* failure) 
 }
 
 // Creates the object that chooses a network path for each TCP connection to the node. Returns null
-// if there is nothing to choose.
+// if the session always uses the same path.
 std::shared_ptr<NetworkPaths> NodeSession::choose_paths(const Handshake& opened) {
   Link& control = *opened.control;
   const wire::Welcome& welcome = control.welcome();
@@ -191,8 +189,8 @@ void NodeSession::begin_incarnation(Handshake& opened, std::shared_ptr<NetworkPa
   incarnation_.fetch_add(1);
   version_.store(welcome.namespace_version);
   retire_mapping();
-  // Swap instead of assigning, so that the old object is destroyed outside the lock. Its destructor
-  // joins threads.
+  // The old RemoteMemory must be destroyed outside the lock, because its destructor joins threads.
+  // Swapping hands it to the caller.
   current_.remote_memory.swap(opened.remote_memory);
   current_.paths = std::move(paths);
   if (current_.paths != nullptr) wake_maintenance();
@@ -303,8 +301,8 @@ void NodeSession::use_gpu(const Device& device) {
   wake_maintenance();
 }
 
-// Records the namespace version that a reply carried. Replies can arrive late, so ignore a version
-// that is older than the known one or comes from an earlier session.
+// Updates the client's copy of the namespace version from a reply. A late reply cannot lower the
+// version, and replies from earlier sessions are ignored.
 void NodeSession::saw_version(uint32_t version, uint64_t incarnation) {
   uint32_t known = version_.load();
   while (version > known && incarnation == incarnation_.load() &&
@@ -325,8 +323,8 @@ bool NodeSession::probe() {
   {
     const std::lock_guard lock(mutex_);
     if (!health_.is_silent()) return true;
-    // Keep the first probe short, so that a few hung nodes cannot block all maintenance threads.
-    // Later probes may take longer, because one thread is reserved for the healthy nodes.
+    // The first probe has a short timeout, so that hung nodes cannot block all maintenance threads.
+    // Later probes can wait longer, because they always leave one thread free for healthy nodes.
     if (health_.on_probe())
       wait.deadline = std::min(wait.deadline, default_wait(options_.locate).deadline);
     pool_.begin_use();
@@ -473,8 +471,8 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
 
 std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
   if (!connection) return nullptr;
-  // Mark the network path as failed if TCP ACKs have stopped or a reply is long overdue. Both
-  // checks are needed, because a faulty path may deliver ACKs but drop large packets.
+  // A network path has failed if TCP ACKs stop arriving. Some faulty paths deliver ACKs but drop
+  // large packets, so a very late reply also counts as a failure.
   const Nanos since = reusable ? 0 : connection.link->silent_since();
   const bool stalled = connection.link->has_stalled();
   if (connection.paths != nullptr && connection.paths->up(connection.link->path()) &&
@@ -501,8 +499,8 @@ std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
 void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
   // A lease from an earlier session has already ended.
   if (incarnation != incarnation_.load()) return;
-  // With several network paths, a fire-and-forget release could be lost in a failover. Let the
-  // maintenance thread send the release and wait for an acknowledgement.
+  // A message can get lost when the session switches network paths. So hand this release to the
+  // maintenance thread, which waits for the node to acknowledge it.
   if (tcp_paths() != nullptr) {
     queue_release(lease, incarnation);
     return wake_maintenance();
@@ -604,8 +602,8 @@ bool NodeSession::populate() {
   for (const wire::Count& count : usage.counts) {
     if (count.name == "capacity_bytes") backed = std::min(count.value, mapped->bytes());
   }
-  // Filling the page tables can take a minute. Stop early if the node becomes unresponsive, because
-  // this thread must then probe it.
+  // Filling the page tables can take a minute. If the node stops responding during that time, stop
+  // early so that this thread can check the node's health.
   const auto interrupted = [this] { return ending_.load() || !answers(); };
   return incarnation == incarnation_.load() && mapped->populate(backed, interrupted);
 }

@@ -8,8 +8,8 @@
 //   3. After a disconnect, the client reconnects and asks the node to resume the session.
 //   4. end() closes the session.
 //
-// If the node cannot resume the session, for example after a restart, it starts a new one. The
-// client then loses its leases and reserved slots. incarnation() numbers the sessions.
+// If the node has forgotten the session, for example after a restart, the client gets a new one and
+// loses its leases and reserved slots. incarnation() returns the current session's number.
 //
 // Threads: all public methods are thread-safe. The maintenance thread does the background work.
 // Ownership: the session owns its connections, and shares its mapping with leases and views.
@@ -42,8 +42,8 @@ class NodeSession {
   // If set, this client is a prefill engine. Its requests tell the node that a decode engine will
   // soon read the blocks.
   std::atomic<bool> hands_over{false};
-  // Asks old servers to evict this client's blocks by LRU. A server is old if its wire version is
-  // below `before_wire`.
+  // Asks the server to evict this client's blocks by LRU. This affects only servers whose wire
+  // version is below `before_wire`.
   void evict_by_lru(uint16_t before_wire) {
     if (lru_before_wire.load() < before_wire) lru_before_wire.store(before_wire);
   }
@@ -72,7 +72,7 @@ class NodeSession {
   // session has ended.
   std::shared_ptr<RemoteMemory> remote_memory(uint64_t incarnation) const;
   // Returns the object that chooses a network path for each TCP connection to the node. Returns
-  // null if there is nothing to choose.
+  // null if the session always uses the same path.
   std::shared_ptr<NetworkPaths> tcp_paths() const;
   std::vector<PathReport> paths() const;
   // Returns the version of the client's namespace. Clearing the namespace increments it.
@@ -82,14 +82,14 @@ class NodeSession {
   // ---- health
   bool answers() const;  // Returns whether the server is believed to be up; it sends nothing.
   bool late() const;
-  // Returns whether the server has been unresponsive for at least the timeout of a prefix lookup.
+  // Returns whether the server has been unresponsive for so long that a lookup would time out.
   bool silent() const;
   Health::Cause cause() const;
   std::string last_error() const;
   bool fail_over();  // Switches to the next master. Returns false if there is no other.
 
   // ---- calls
-  // Returns the deadline for a call that has none of its own.
+  // Returns the current time plus `timeout`. Zero selects the client's configured timeout.
   Deadline default_wait(Nanos timeout = 0) const {
     return {monotonic_now() + (timeout > 0 ? timeout : options_.timeout), &ending_};
   }
@@ -112,13 +112,13 @@ class NodeSession {
     pending_releases_.add({{}, lease, incarnation});
   }
   void queue_abort(const Id& attempt, uint64_t incarnation);
-  // Adds cache statistics to the send queue. Set `cut_off` to blame the misses on a recent node
-  // outage.
+  // Adds cache statistics to the send queue. If `cut_off` is true, any cache misses in them are
+  // attributed to a node outage.
   void queue_counters(wire::ClientCounters client_counters, bool cut_off);
   void send_counters(const Deadline& wait);
 
   void wake_maintenance() { maintenance_->wake(this); }
-  // Page-locks the node's mapped pool for the GPU, now and after every reconnection.
+  // Keeps the node's shared memory page-locked for GPU copies, even across reconnections.
   void use_gpu(const Device& device);
   const Device* gpu() const { return gpu_.load(); }
 
@@ -163,7 +163,7 @@ class NodeSession {
   Link::DialOptions data_connection() const;
   void retire_mapping();
   void note_timeout(Nanos since);
-  // The maintenance thread calls upkeep() periodically. The methods after it are its steps.
+  // The maintenance thread calls upkeep() periodically, and upkeep() calls the next four methods.
   MaintenanceThread::State upkeep();
   bool probe();
   void unmap_retired();
@@ -175,7 +175,7 @@ class NodeSession {
   std::atomic<bool> ending_{false}, shares_memory_{false}, master_{false};
   std::atomic<uint16_t> wire_version_{0};
   std::atomic<uint64_t> incarnation_{0};
-  // Until the first handshake, we assume that the node's pool is unlimited.
+  // pool_bytes_ is the size of the node's pool, or UINT64_MAX before the first handshake.
   std::atomic<uint64_t> pool_bytes_{UINT64_MAX};
   std::atomic<uint64_t> view_bytes_max_{0};
   std::atomic<uint32_t> version_{0};
@@ -188,8 +188,7 @@ class NodeSession {
   PendingCounters pending_counters_;
   std::once_flag ended_;
 
-  mutable std::mutex mutex_;
-  // mutex_ guards the members below.
+  mutable std::mutex mutex_;  // This mutex guards the members below.
   std::unique_ptr<Link> control_;
   // connecting_ is true while a thread opens, replaces or closes the control connection. Other
   // threads must not reconnect during that time.

@@ -21,17 +21,19 @@ enum class PathKind : uint8_t { kAuto, kShm, kTcp, kUcx };
 struct SaltedNamespace {
   std::string digest;
   std::string public_record;
-  bool may_send_salt = true;  // If set, the salt may be sent to a server of wire version 1.
+  // Servers with wire version 1 need the namespace's secret salt. This flag allows sending it.
+  bool may_send_salt = true;
   std::atomic<bool> salt_sent{false};
 };
 
 struct ClientOptions {
   Address address;
-  // `masters` lists all server addresses that the user gave; the first is `address`.
+  // `masters` lists every server address that the user gave, starting with `address`.
   std::vector<Address> masters;
   Token token;
   std::string record;  // `record` is the serialised description of the namespace.
-  std::shared_ptr<SaltedNamespace> salted;  // The pointer is null if there is no salt.
+  // `salted` is null if the namespace has no secret salt.
+  std::shared_ptr<SaltedNamespace> salted;
   uint64_t part_bytes = 0;
   PathKind path = PathKind::kAuto;
   unsigned connections = 4;  // One large batch uses up to this many connections.
@@ -43,19 +45,20 @@ struct ClientOptions {
   bool wait = true;
   unsigned replicas = 1;                  // In a cluster, each block is put on this many nodes.
   Placement placement = Placement::kAge;  // In a cluster, this policy chooses a put's nodes.
-  // `reader` is an id of the client's host. Cluster nodes use it to detect hot blocks.
+  // `reader` identifies the client's host. Nodes use this id to detect hot blocks.
   uint64_t reader = 0;
   bool member = false;  // If set, the node belongs to a cluster.
   // If set, this cluster node runs on the client's host. The client then warns if it has to use TCP
   // instead of shared memory.
   bool on_this_host = false;
-  std::vector<Address> paths{};     // `paths` lists the node's addresses if it has several.
+  // If the node has several addresses, `paths` lists them.
+  std::vector<Address> paths{};
   std::vector<std::string> nics{};  // The client prefers these local NICs.
   Fabrics fabrics{};              // With the UCX transport, connect() stores the UCX contexts here.
   bool masters_in_order = false;  // If false, a random master is tried first.
 
-  // If the `wait` option is off, connect() returns after a short timeout, and the maintenance
-  // thread keeps trying to connect.
+  // Returns how long connect() waits for the server. The time is short if `wait` is false, because
+  // the client then keeps trying in the background.
   Nanos connect_timeout() const {
     return wait ? std::max(timeout, timing.session.connect) : locate;
   }

@@ -1,9 +1,7 @@
 // The TCP data path sends bytes directly between the node's slots and the caller's memory.
 //
-// A put is split into chunks, each of which takes these steps:
-//   1. The client reserves slots.
-//   2. It sends the blocks. In a cluster, a small chunk is sent before the reply to step 1 arrives.
-//   3. It sends the commit right after the blocks.
+// A put is split into chunks. For each chunk, the client reserves slots, sends the blocks, and
+// commits them. Where possible, it saves round trips by not waiting for replies between steps.
 //
 // A get is one request and its reply. A large batch is spread over several connections, and over
 // the node's network paths if it has several.
@@ -29,21 +27,21 @@ constexpr uint64_t kConnectionBytesMin = uint64_t{4} << 20;
 constexpr uint64_t kPathBytesMin = uint64_t{512} << 10;
 constexpr uint64_t kPutChunkBytesMin = uint64_t{2} << 20;
 constexpr uint64_t kPutChunkBytesMax = uint64_t{64} << 20;
-// The client asks the node for a zero-copy send only if the reply has at least this many bytes.
-// Such a send costs an extra message, because the client must acknowledge the data.
+// A zero-copy send costs an extra acknowledgement message, so it is used only for replies of at
+// least this many bytes.
 constexpr uint64_t kConfirmedBytesMin = uint64_t{2} << 20;
-// A small put may send its blocks before it reads the node's first reply. This limit keeps that
-// reply small enough for the socket's buffer.
+// A small put can send its blocks before it reads the reply to its Reserve request. That reply must
+// fit into the socket's buffer, so such a put is limited to this many blocks.
 constexpr size_t kUnaskedBlocksMax = 512;
 // Pipelined requests must fit into the socket's buffer, or both sides would block while sending.
 constexpr uint64_t kPipelineBytes = 4096;
 
-// Payload walks through the bytes of several blocks in slices, so that each slice can be
-// checksummed while it is in the CPU cache.
+// This class splits a transfer into small slices, so that each slice can be checksummed while it is
+// still in the CPU cache.
 class Payload {
  public:
-  // A Block selects the bytes [first, end) of a stored block for transfer. In the caller's
-  // `memory`, those bytes start at `offset`.
+  // This struct describes the bytes [first, end) of one block. In the caller's `memory`, those
+  // bytes start at `offset`.
   struct Block {
     const BlockMemory* memory;
     uint64_t first;
@@ -55,7 +53,7 @@ class Payload {
 
   bool finished() const { return at_ == blocks_.size(); }
   size_t block() const { return at_; }  // Returns the index of the first incomplete block.
-  // Returns the iovecs for the next system call. This object owns them.
+  // Returns the iovecs for the next system call. They stay valid until next() is called again.
   std::span<iovec> next() {
     slice_.clear();
     pieces_.clear();
@@ -79,8 +77,8 @@ class Payload {
     given_ = pieces_;
     return given_;
   }
-  // Each fixed-size part of a block has its own checksum. This function adds the bytes from next()
-  // to the checksum, and calls `use` at the end of each part.
+  // Computes checksums over the bytes that next() returned. A block can have several checksums, and
+  // `use` is called whenever one is complete.
   template <class Use>
   void check(Use&& use) {
     for (size_t i = 0; i < slice_.size(); ++i) {
@@ -229,7 +227,8 @@ void receive_blocks(Exchange& exchange, std::span<const BlockMemory> blocks, Byt
   if (answer.any_too_small && answer.too_small < blocks.size())
     outcome->too_small = {answer.too_small, answer.blocks[answer.too_small].length};
   for (const size_t i : whose) outcome->bytes[i] += range.size(answer.blocks[i].length);
-  exchange.wait = copy_wait;  // The block data has its own deadline.
+  // Switch to the deadline for receiving the blocks' bytes.
+  exchange.wait = copy_wait;
   for (Payload payload(Flow::kIn, std::move(coming)); !payload.finished();) {
     const size_t incomplete = payload.block();
     if (!exchange.receive_payload(payload.next())) {
@@ -304,8 +303,8 @@ class TcpPath final : public DataPath {
       return client_.finish_put(*grants, 0, Io::kDone, {});
     }
     if (limits.waits && grants->lacks_room()) {
-      // Only some of the blocks fit. Do not commit them yet, because the node could then evict them
-      // to make room for the rest.
+      // The node had room for only some of the blocks. Reserve room for the rest before committing,
+      // so that the blocks of this put cannot evict each other.
       wire::Written written;
       exchange.receive(&written);
       exchange.finish();
@@ -349,7 +348,8 @@ class TcpPath final : public DataPath {
     limits.yield_to_loads();
     CallLimits own = limits;
     const Spread spread = spread_of(Flow::kOut, bytes, items.size());
-    // A multi-threaded save must not pause for loads, because the loads need the same threads.
+    // A save normally pauses while loads are running. A multi-threaded save must not pause, because
+    // it occupies threads that the loads need.
     if (spread.workers > 1) own.yield_until = 0;
     run(spread, [&](size_t first, size_t count, std::optional<size_t> path) {
       const auto some = std::span(items).subspan(first, count);
@@ -414,8 +414,8 @@ class TcpPath final : public DataPath {
     return outcome;
   }
 
-  // A strided read fetches evenly spaced byte ranges, such as one TP rank's attention heads. All
-  // blocks must have the same length, because they share one set of ranges.
+  // A strided read fetches evenly spaced byte ranges, such as one TP rank's attention heads. Over
+  // TCP, this works only if all blocks have the same length.
   bool reads_strides(const RemoteLeases& leases, ByteRange range) const override {
     return common_length(leases) >= range.stride;
   }

@@ -7,7 +7,7 @@
 //
 // A get takes these steps:
 //   1. The client leases the blocks, and reads their slots into a staging buffer.
-//   2. It copies and verifies the bytes. The checksums reveal a slot that was reused meanwhile.
+//   2. It copies the bytes out and verifies their checksums, in case the node has reused a slot.
 //   3. It releases the lease.
 //
 // A transfer is split into chunks, called rounds. Several chunks move at once, so that RDMA
@@ -33,8 +33,8 @@ namespace {
 // kRoundBytesMin is the minimum chunk size when a transfer is split over several RDMA paths.
 constexpr uint64_t kRoundBytesMin = uint64_t{512} << 10;
 
-// A Round is one chunk of a transfer. It covers the blocks [first, end), and fits into one staging
-// buffer.
+// This struct describes one chunk of a transfer: the blocks [first, end). A chunk always fits into
+// one staging buffer.
 struct Round {
   size_t first, end;
   ByteRange range;
@@ -72,7 +72,7 @@ std::vector<Round> split_into_rounds(const std::vector<uint64_t>& sizes, ByteRan
 // Returns where a block's bytes are in the staging buffer.
 Extents staged_extents(uint64_t offset, ByteRange range, uint64_t bytes) {
   if (range.first == 0) return {{offset, bytes}};
-  // The list must describe the block from byte 0, so add a dummy entry for the bytes that we skip.
+  // A block's extents must start at byte 0, so a dummy extent stands for the bytes before `range`.
   return {{0, range.first}, {offset, bytes}};
 }
 
@@ -92,8 +92,8 @@ uint64_t add_reads(const Found& block, ByteRange range, uint8_t* target,
   return end - range.first;
 }
 
-// With GPUDirect, the node computes a put's checksums and returns them as one flat list. This
-// function assigns each checksum to its block in `grants`.
+// In a GPUDirect put, the node computes the checksums. This function copies them from the node's
+// reply to the blocks in `grants`.
 void take_checksums(std::span<const uint32_t> checksums, ByteRange range, uint64_t part_bytes,
                     GrantBatch* grants) {
   auto next = checksums.begin();
@@ -106,16 +106,16 @@ void take_checksums(std::span<const uint32_t> checksums, ByteRange range, uint64
   }
 }
 
-// Routing chooses the RDMA path for each chunk of one put or get. After two path failures, the rest
-// of the call uses TCP.
+// This class chooses the RDMA path for each chunk of one put or get. After two path failures, the
+// remaining chunks go over TCP.
 // Threads: run() is thread-safe.
 class Routing {
  public:
   Routing(NodeSession& session, RemoteMemory& to, Flow flow)
       : remote_memory(to), session_(session), flow_(flow) {}
 
-  // Runs the `move` callback on an RDMA path, and retries on another path if that one fails. The
-  // last resort is TCP, for which the callback gets nullopt as its path.
+  // Transfers one chunk by calling move() with an RDMA path. After a failure, it tries another
+  // path. As a last resort it passes nullopt, which means TCP.
   template <class Move>
   Io run(uint64_t bytes, const Deadline& wait, Move&& move) {
     while (const auto path =
@@ -164,7 +164,7 @@ class UcxPath final : public DataPath {
 
   // Returns whether the caller may pass blocks in GPU memory.
   bool takes_gpu(const Device& device, ByteRange range) override {
-    // A strided read needs host memory, because UCX fetches whole blocks and the CPU slices them.
+    // Strided reads cannot go straight to the GPU, because the CPU must pick out the wanted bytes.
     if (device.paths().direct()) return range.stride == 0;
     const auto remote_memory = session_.remote_memory(session_.incarnation());
     if (remote_memory != nullptr && remote_memory->reaches_gpus())
@@ -190,7 +190,8 @@ class UcxPath final : public DataPath {
     std::vector<uint64_t> sizes(blocks.size());
     for (size_t i = 0; i < sizes.size(); ++i)
       sizes[i] = grants.statuses[i] == Status::kOk ? range.size(grants.items[i].length) : 0;
-    // Do not pause for loads in the middle of a chunk, because the loads need this copy thread.
+    // A save normally pauses while loads are running. This save must not pause in the middle of a
+    // chunk, because it occupies a thread that the loads need.
     CallLimits own = limits;
     own.yield_until = 0;
     std::atomic<Status> failed{Status::kOk};
@@ -293,7 +294,7 @@ class UcxPath final : public DataPath {
     message.source = reinterpret_cast<uintptr_t>(buffer.slots.memory);
     message.key = buffer.key;
     uint64_t at = 0;
-    // `staged` describes the same blocks as `grants`, but points into the staging buffer.
+    // `staged` lists this chunk's blocks, with their locations in the staging buffer.
     GrantBatch staged;
     staged.items = slice(grants.items, round.first, round.end);
     staged.statuses = slice(grants.statuses, round.first, round.end);
@@ -323,7 +324,7 @@ class UcxPath final : public DataPath {
       Exchange exchange(session_, wait);
       exchange.send(message);
       exchange.receive(&fetched);
-      // A TCP failover makes the node abandon the request, so treat the RDMA read as failed.
+      // If the request's TCP connection has failed over, the node has abandoned the RDMA read.
       if (exchange.fail_over()) fetched.status = Status::kUnavailable;
       io = exchange.finish();
     } else {
@@ -356,7 +357,7 @@ class UcxPath final : public DataPath {
     do {
       iovec piece{bytes.data(), bytes.size()};
       exchange.send(message);
-      // If the lease has ended, the reply does not have the expected size.
+      // Reject a reply of the wrong size. The node sends such a reply if the lease has ended.
       if (exchange.receive(&answer) && exchange.payload_bytes() != bytes.size()) exchange.fail();
       exchange.receive_payload({&piece, 1});
     } while (exchange.fail_over());
@@ -371,7 +372,7 @@ class UcxPath final : public DataPath {
                   GetOutcome* outcome) {
     GpuCall* const gpu = gpu_of(blocks);
     UcxBuffers::Buffer buffer;
-    // `staged` describes the same blocks as `leases`, but points into the staging buffer.
+    // `staged` lists this chunk's blocks, with their locations in the staging buffer.
     LeaseBatch staged;
     const auto move = [&](std::optional<size_t> path, const Deadline& wait, bool* on_gpu) {
       buffer = {};
@@ -409,7 +410,7 @@ class UcxPath final : public DataPath {
     for (size_t i = round.first; i < round.end; ++i) {
       if (!leases.items[first + i] || some.statuses[i - round.first] == Status::kOk) continue;
       outcome->fail(i, some.statuses[i - round.first]);
-      // Earlier chunks have already delivered part of this block. Erase that data too.
+      // This block has failed, so erase the bytes that earlier chunks wrote to its buffer.
       if (round.offset > 0) wipe(blocks[i]);
     }
     return buffer.slots.on_gpu;
@@ -419,8 +420,8 @@ class UcxPath final : public DataPath {
   // revoked the lease.
   bool verify_at_node(const RemoteLeases& leases, size_t first, const Round& round, bool unseen,
                       const Memories& blocks, const CallLimits& limits, GetOutcome* outcome) {
-    // `unseen` is true after a GPUDirect read. Such a read skips the checksums, so even a kOk block
-    // may be corrupt.
+    // `unseen` means that GPUDirect bypassed the client's checksum test. In that case, even a block
+    // with status kOk may be corrupt.
     const auto unsure = [&](Status status) {
       return status == Status::kCorrupt || (unseen && status == Status::kOk);
     };

@@ -27,7 +27,7 @@ std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::DialO
       return nullptr;
     }
   }
-  // This call tells the node that the path is healthy, so it must come after the MTU test.
+  // Tell the node that this path works, but only after any MTU test has passed.
   link->take_path(path, paths.number(path));
   return link;
 }
@@ -70,8 +70,8 @@ void PathUpkeep::probe() {
     const Deadline wait = session_.default_wait(8 * timing.network.stall_max);
     auto link = open_on_path(*paths, path, wanted, wait, &failure, true);
     if (failure.io == Io::kCancelled) return;
-    // The node has ended this session, but a dead network path can make the control connection look
-    // open. Close the connection to force a reconnect.
+    // The node has ended this session. On a dead network path, our control connection can still
+    // look open, so close it to force a reconnect.
     if (failure.is_refusal(wire::Why::kSession) && paths->has_worked(path)) {
       lock.lock();
       if (incarnation == session_.incarnation()) control.reset();
@@ -122,7 +122,8 @@ void PathUpkeep::move_control() {
   }
   std::vector<wire::Sever> messages{control->severing()};
   for (const auto& link : claimants_) messages.push_back(link->severing());
-  // Keep other threads from reconnecting when the node closes the old control connection.
+  // The node is about to close the old control connection. Other threads must not react by
+  // reconnecting.
   session_.connecting_ = true;
   lock.unlock();
   const bool moved = std::ranges::all_of(messages, [&](const wire::Sever& message) {

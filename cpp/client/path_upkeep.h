@@ -31,8 +31,8 @@ class PathUpkeep {
   void move_control();
 
   NodeSession& session_;
-  // If move_control() gets no reply, the node may still have switched to the new connection. This
-  // list keeps such connections open until a move succeeds. The session's mutex guards it.
+  // This list holds the connections from failed move_control() calls. They stay open because the
+  // node may have adopted one as its control connection. The session's mutex guards the list.
   ConnectionPool::Links claimants_;
 };
 

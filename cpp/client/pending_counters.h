@@ -45,8 +45,7 @@ class PendingCounters {
  private:
   static constexpr size_t kBatchKeys = 4096;
   std::mutex sending_;  // Lock sending_ before mutex_.
-  std::mutex mutex_;
-  // mutex_ guards the members below.
+  std::mutex mutex_;    // This mutex guards the members below.
   wire::ClientCounters waiting_;
   size_t num_keys_ = 0;
   Nanos quiet_until_ = 0;

@@ -35,8 +35,8 @@ class PendingReleases {
     }
     return true;
   }
-  // Sends up to kUnreadMax queued releases when the client closes. Without them, the node could
-  // keep blocks leased until this process exits.
+  // A closing client calls this to send up to kUnreadMax queued lease releases. Otherwise the node
+  // could keep those leases until the client's process exits.
   void write_releases(Link& control, uint64_t incarnation) const {
     const std::lock_guard lock(mutex_);
     for (const PendingRelease& pending_release :
@@ -57,7 +57,7 @@ class PendingReleases {
   // The socket's buffer has room for kUnreadMax release messages, so sending them never blocks.
   static constexpr size_t kUnreadMax = 64;
   mutable std::mutex mutex_;
-  std::vector<PendingRelease> pending_releases_;  // mutex_ guards the queue.
+  std::vector<PendingRelease> pending_releases_;  // This queue is guarded by mutex_.
 };
 
 }  // namespace kvstore

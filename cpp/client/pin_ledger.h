@@ -12,7 +12,7 @@
 
 namespace kvstore {
 
-// A Place identifies the node session that holds a pin. The type must support operator<.
+// `Place` is a type that identifies a session with a node. It must support operator<.
 template <class Place>
 class PinLedger {
  public:
@@ -36,7 +36,8 @@ class PinLedger {
         pin.places.merge(pins.front().places);
         pins.erase(pins.begin());
       }
-      // A pin with a TTL goes to the bottom of the stack, because nodes release it last.
+      // When a key has several pins, nodes release the one with a TTL last. Keep the same order
+      // here.
       pins.insert(limit.ttl > 0 ? pins.begin() : pins.end(), std::move(pin));
     }
   }
@@ -70,8 +71,8 @@ class PinLedger {
     std::set<Place> places;  // `places` lists the nodes that hold this pin, one per replica.
     Nanos expires = kNever;
   };
-  // If the ledger forgets an expired pin, a late unpin could release a persistent pin by mistake.
-  // The ledger therefore keeps expired pins until it has at least this many keys.
+  // A caller may unpin a key after its pin has expired. Without a record of that pin, the call
+  // could release a persistent pin instead. So records are purged only once there are this many.
   static constexpr size_t kSweepMin = 65536;
   void sweep(Nanos now) {
     std::erase_if(pins_, [&](const auto& row) { return row.second.back().expires < now; });

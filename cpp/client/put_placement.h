@@ -5,8 +5,8 @@
 //   2. The caller sends the put, and passes the statuses to on_result().
 //   3. Failed blocks move on to the next node, until every block has one copy.
 //
-// The placement loop runs once per replica. A node that was full can be tried again in the next
-// run.
+// Replicas are placed one after another. If a node was too full for one replica, it can be tried
+// again for the next.
 //
 // Threads: an object belongs to one thread. It does no I/O and reads no clock.
 #pragma once
@@ -38,8 +38,7 @@ class PutPlacement {
     bool waits = false;       // If set, the put should wait for space on this node.
   };
   std::optional<Step> next();
-  // Records the result of a put to one node, with one status per block. If `statuses` is too short,
-  // the remaining blocks count as not sent.
+  // Takes the result of a put to one node. `statuses` has one entry for each block that was sent.
   void on_result(const Step& step, std::span<const Status> statuses);
   // Returns how many complete copies of the put's blocks have been stored so far.
   unsigned replicas() const { return replicas_; }
@@ -55,8 +54,8 @@ class PutPlacement {
   const unsigned wanted_;
   const bool chain_;
   std::deque<Visit> order_;
-  // answered_ lists the nodes that responded but did not take all the blocks. They are candidates
-  // for the next replica.
+  // answered_ lists the nodes to try again for the next replica. They have responded, but do not
+  // hold all the blocks yet.
   std::vector<size_t> answered_;
   // held_[n][i] says whether node n has block i. A row stays empty until its node has a block.
   std::vector<std::vector<bool>> held_;

@@ -22,8 +22,8 @@ std::vector<std::string> nics_in(const Fabrics& fabrics) {
   return nics;
 }
 
-// Switches to a single UCX context, and lets UCX choose the transports. This is needed if either
-// side has no RDMA NIC, or the node is older than kvstore 0.3.
+// Lets UCX choose the transports, by switching to a single UCX context. This is the fallback for
+// hosts without an RDMA NIC, and for nodes older than kvstore 0.3.
 bool let_ucx_choose(Fabrics* fabrics, Deadline* wait, std::string* error) {
   const Nanos began = monotonic_now();
   *fabrics = {Fabric::open(error)};
@@ -134,8 +134,8 @@ Io RemoteMemory::wait_for_keys(const Link::DialOptions& node) {
 // ---- probes ------------------------------------------------------------------------------------
 
 void RemoteMemory::probe(const std::optional<Link::DialOptions>& node) {
-  // Fetch the node's RDMA remote keys first. If the connection fails, the caller will see the error
-  // on its next request.
+  // A probe needs the node's RDMA remote keys, so fetch them first. A connection error is not
+  // reported here, because the caller's next request will reveal it.
   if (!node && awaits_keys() && (ask_for_keys(*link_) != Io::kDone || awaits_keys())) return;
   const std::lock_guard lock(mutex_);
   for (const size_t path : paths_.due()) {
@@ -187,7 +187,8 @@ void RemoteMemory::connect(size_t path, size_t probes,
   paths_.rename(path, wire::nic_path(nics_[pair.theirs.load()].name));
   if (io == Io::kDone) {
     pair.lanes = std::move(lanes);
-    // The node considers a NIC healthy once it has carried traffic, so report one dummy byte.
+    // The probe succeeded. Report one dummy byte of traffic, so that the node marks its NIC as
+    // healthy.
     paths_.moved(path, Flow::kIn, 1, 0);
     paths_.works(path, fabric(path).nic());
   } else if (!ending_.load()) {
@@ -250,8 +251,7 @@ Io RemoteMemory::let_node_read_back(size_t path, const Link::DialOptions& node,
     message.wait_ns = wait.deadline - monotonic_now();
     io = link->ask(message, &fetched, wait);
     if (io != Io::kDone || fetched.status != Status::kOutOfSpace) break;
-    // The node limits how many RDMA test reads it runs at once, and has reached that limit. Wait
-    // and retry.
+    // The node is already running its maximum number of RDMA tests. Wait and retry.
     std::this_thread::sleep_for(std::chrono::nanoseconds(kIoSlice));
     if (io = check_deadline(wait); io != Io::kDone) break;
   }
@@ -304,8 +304,7 @@ std::vector<wire::Ping> RemoteMemory::take_updates() {
   for (size_t path = 0; path < pairs_.size(); ++path) {
     Pair& pair = pairs_[path];
     wire::Ping ping{static_cast<uint8_t>(wire::kFirstNic + pair.theirs.load())};
-    // If this path has never worked, the fault may be local, so do not report the node's NIC as
-    // failed.
+    // Blame the node's NIC only if this path has worked before. Otherwise the fault may be ours.
     ping.failed = std::ranges::count(failed, path) > 0 && paths_.has_worked(path);
     if (!ping.failed && !paths_.up(path)) continue;
     const PathReport& now = reports[path];

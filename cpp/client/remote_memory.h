@@ -30,10 +30,10 @@ class RemoteMemory {
     std::string node;
     Fabrics fabrics;  // These UCX contexts come from Fabric::open_all().
     Home home;
-    // A NIC's first RDMA connection can be slow. The client waits at least `timeout` for it.
+    // The first RDMA connection on a NIC can be slow, so it gets at least this much time.
     Nanos timeout = 0;
-    // If set, open() fails unless the remote node has an RDMA NIC. Nodes set this flag when they
-    // copy blocks from each other.
+    // If set, the remote node must have an RDMA NIC, or open() fails. The flag is used for copies
+    // between nodes.
     bool only_nics = false;
   };
   // Asks the node for its UCX addresses. On failure, returns null and sets `failed` and `error`.
@@ -42,14 +42,14 @@ class RemoteMemory {
   ~RemoteMemory();
 
   // ---- probing the paths
-  // Starts background tests that read the node's memory by RDMA. If `node` is given, they also
-  // check that the node can read the client's memory, as it does in a put.
+  // Starts testing the RDMA paths in the background. Each test reads the node's memory. If `node`
+  // is given, the test also covers the opposite direction, which a put needs.
   //
-  // If `node` is nullopt, probe() may reuse the connection that was passed to open().
-  // REQUIRES: in that case, the connection is still open and idle.
+  // REQUIRES: if `node` is nullopt, the connection that was passed to open() is still open and
+  // idle.
   void probe(const std::optional<Link::DialOptions>& node);
-  // Waits until an RDMA path is up or all probes have failed. If the node is still registering its
-  // memory at the deadline, the call succeeds and the client uses TCP for now.
+  // Waits until an RDMA path works or all paths have failed. A timeout is not an error if the node
+  // is still registering its memory, because the client can use TCP meanwhile.
   Io wait_for_path(Deadline wait, std::string* error);
   NetworkPaths& paths() { return paths_; }
   bool works() const { return !paths_.for_slices(Flow::kIn).empty(); }
@@ -67,16 +67,15 @@ class RemoteMemory {
     uint8_t* target;
     Extent source;  // `source` is the byte range to read within the node's pool.
   };
-  // Reads the pieces from the node's pool, and stops at the first failure.
+  // Reads byte ranges from the node's pool by RDMA, and stops at the first failure.
   // REQUIRES: the path has been up at least once.
   Io read(size_t path, std::span<const Piece> pieces, const Deadline& wait);
-  // In a put, the node reads the client's memory by RDMA. This function tells the node, through
-  // `message`, which pair of NICs to use.
+  // A Fetch message asks the node to read the client's memory by RDMA. This function fills in which
+  // NICs to use.
   void address(size_t path, wire::Fetch* message) const;
   Fabric& fabric(size_t path) const { return *options_.fabrics[path]; }
 
-  // Returns whether NICs access GPU memory directly (GPUDirect). The user must enable it, and the
-  // first failed transfer disables it.
+  // Returns whether GPUDirect is on. It is off by default, and turns itself off after a failure.
   bool reaches_gpus() const { return no_gpus_.load() == nullptr; }
   void lose_gpus(const char* why = "a NIC could not reach it") { no_gpus_ = why; }
   // Returns the GPUDirect status as text, to append to the description of the UCX transports.
@@ -87,7 +86,7 @@ class RemoteMemory {
  private:
   struct Pair {
     std::atomic<size_t> theirs{0};  // `theirs` is the index of the remote NIC on this path.
-    // mutex_ guards the fields below.
+    // The remaining fields of this struct are guarded by mutex_.
     std::thread probe;
     bool probing = false;
     size_t probes = 0;  // `probes` is the number of times that this local NIC has been tested.
@@ -106,11 +105,13 @@ class RemoteMemory {
   size_t first_choice(size_t path) const;
 
   const Options options_;
-  Link* const link_;  // This link was passed to open(), and is not owned.
+  Link* const link_;  // The caller of open() owns this connection.
   const wire::Reach reach_;
-  // The node's NIC list is never empty. If UCX chooses the NICs, it has one unnamed entry.
+  // nics_ lists the node's NICs, and is never empty. When the choice of NIC is left to UCX, the
+  // list has one unnamed entry.
   const std::vector<wire::Nic> nics_;
-  const uint64_t blocks_;  // blocks_ is the pool's base address in the node's process.
+  // The node's pool starts at this address in the node's process.
+  const uint64_t blocks_;
   // If set, the node can test RDMA by reading the client's memory. Older nodes cannot.
   const bool reads_back_;
   const size_t turn_ = random_id().low >> 1;
@@ -118,13 +119,14 @@ class RemoteMemory {
   std::vector<Pair> pairs_;
   std::mutex asking_;  // This mutex lets one probe fetch the remote keys while the others wait.
   std::atomic<bool> has_keys_{false};
-  // piece_bytes_ and pieces_ are constant once has_keys_ is set.
+  // Each RDMA remote key covers this many bytes of the pool. Once has_keys_ is set, neither this
+  // size nor the keys change.
   uint64_t piece_bytes_ = 0;
   // pieces_[i] holds the RDMA remote keys for reading the pool through the node's NIC i.
   std::vector<wire::PieceKeys> pieces_;
   std::atomic<bool> ending_{false};
-  // no_gpus_ is null while GPUDirect is on. Otherwise it holds the reason for the failure, or "" if
-  // GPUDirect was not requested.
+  // no_gpus_ is null while GPUDirect is on, and "" if the user never enabled it. After a failure,
+  // it holds the error message.
   std::atomic<const char*> no_gpus_{""};
   mutable std::mutex mutex_;
   std::condition_variable probed_;

@@ -23,8 +23,8 @@ Pool::Holes Pool::holes() const {
   return holes;
 }
 
-// Finds some partly filled 2 MiB frames, emptiest first. Scanning a large pool would be too slow,
-// so this looks only at the start of the free lists.
+// Returns a few partly filled 2 MiB frames, emptiest first. The search is not exhaustive, because
+// scanning a large pool would be too slow.
 std::vector<uint32_t> Pool::frames_with_holes(SizeClass size_class) const {
   constexpr size_t kFramesMax = 16, kSlotsMax = 1024;
   const std::lock_guard lock(mutex_);
@@ -62,8 +62,8 @@ std::vector<SlotId> Pool::take_holes(uint32_t frame, SizeClass size_class) {
   Frame& record = frames_[frame];
   if (record.kind != FrameKind::kCut || record.size_class != size_class || record.num_taken == 0)
     return taken;
-  // Compaction gains nothing if it moves the blocks into an empty 2 MiB frame. To prevent that,
-  // remove the slots of empty frames from the free lists.
+  // Compaction must move blocks into partly filled 2 MiB frames, or it gains nothing. So take the
+  // slots of empty frames off the free lists.
   while (idle_.size > 0) break_frame(idle_.head);
   if (size_class == kLargeClass) {
     while (!free_large_.empty()) break_large(free_large_.begin()->second.head);

@@ -14,10 +14,10 @@
 #include "values/system.h"
 
 #ifndef MADV_POPULATE_WRITE
-#define MADV_POPULATE_WRITE 23  // Headers before Linux 5.14 lack this constant.
+#define MADV_POPULATE_WRITE 23  // This constant was added in Linux 5.14.
 #endif
 #ifndef F_SEAL_FUTURE_WRITE
-#define F_SEAL_FUTURE_WRITE 0x0010  // Headers before Linux 5.1 lack this constant.
+#define F_SEAL_FUTURE_WRITE 0x0010  // This constant was added in Linux 5.1.
 #endif
 
 namespace kvstore {
@@ -65,8 +65,8 @@ std::unique_ptr<Segment> Segment::create(const Options& options, std::string* er
   const Pages pages = host.transparent_huge_pages() ? Pages::kTransparentHuge : Pages::kOrdinary;
   if (options.kept_fd >= 0)
     return create(options, is_hugetlb(options.kept_fd) ? Pages::kReservedHuge : pages, error);
-  // The kernel does not count reserved huge pages as available memory. Try them first, because they
-  // may be free even if the host looks full.
+  // Try reserved huge pages first. They may be free even when the kernel reports no available
+  // memory, because it counts them separately.
   std::string why_not_huge;
   if (options.huge_pages != "off") {
     if (auto segment = create(options, Pages::kReservedHuge, &why_not_huge)) return segment;
@@ -235,8 +235,8 @@ Segment::~Segment() {
   if (header_fd_ >= 0) close(header_fd_);
 }
 
-// One thread needs up to a second to populate a GiB of 4 KiB pages, so large pools use several.
-// Half of the CPUs are left to the inference engines.
+// Faulting in 4 KiB pages takes up to a second per GiB, so a large pool uses several threads. Half
+// of the CPUs are left to the inference engines.
 unsigned Segment::populating_threads() const {
   const unsigned cpus = std::clamp(host_.cpus() / 2, 1U, kPopulatingThreadsMax);
   return static_cast<unsigned>(std::clamp<uint64_t>(bytes() / kBytesPerPopulatingThread, 1, cpus));

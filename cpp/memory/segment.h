@@ -30,7 +30,7 @@ struct SlotHeader {
   uint64_t length;  // `length` is the block's length in bytes.
   uint64_t offset;  // The slot's first contiguous range starts at this offset in the shared memory.
   uint32_t num_extents;
-  // The content id identifies the block's bytes. It is a CRC32C over the block's list of checksums.
+  // This fingerprint of the block's bytes is the CRC32C of all the block's checksums.
   uint32_t content_id;
   BlockKey key;
 };
@@ -40,10 +40,10 @@ static_assert(sizeof(SlotHeader) == 64);
 // file size.
 struct SegmentTail {
   LivenessWord liveness;
-  // `num_needs` is a reference count on the node's shared memory. If the node dies while the count
-  // is zero, its local clients free that memory at once. Reads in progress then fail.
+  // When a node dies, its local clients normally free its shared memory at once, and reads in
+  // progress fail. They leave the memory alone if `num_needs` is above zero.
   //
-  // The node takes a reference whenever its shared memory must outlive it:
+  // The node increments `num_needs` to keep its shared memory valid after it exits, in these cases:
   //   - A client holds a leased prefix hit or a zero-copy view.
   //   - A client uses an old protocol version.
   //   - The node shuts down cleanly or does a warm restart.
@@ -126,8 +126,8 @@ class Segment {
   int header_fd_ = -1;
 };
 
-// Calls use(part, piece, ends_part) for each contiguous piece of a block's bytes [first, end).
-// Pieces are also split every `part_bytes` bytes, because each such part has its own checksum.
+// Splits a block's bytes [first, end) into contiguous pieces, and calls `use` for each one. A piece
+// never crosses a multiple of `part_bytes`, where a new checksum begins.
 template <class Use>
 void for_each_piece(uint8_t* segment, std::span<const Extent> extents, uint64_t first, uint64_t end,
                     uint64_t part_bytes, Use&& use) {

@@ -65,8 +65,8 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
               options.reserve_blocks),
       replicas(stripes, namespaces, clock, quotas, tier_index, tombstones, table, evictor),
       scrubber(segment, stripes, table) {
-  // New blocks must get later access times than the blocks restored from the SSD, so the logical
-  // clock is advanced to the current time.
+  // Advance the logical clock, so that new blocks count as more recent than the blocks restored
+  // from the SSD.
   if (tier != nullptr) clock.skip_to(BatchClock::at(now));
 }
 
@@ -129,8 +129,8 @@ std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
       *has_more = true;
     }
     if (changes.whole) {
-      // The master needs a full list of blocks. If a block changes during this scan, the next call
-      // reports the change.
+      // List the blocks for a master that needs a full snapshot. Changes made during this scan are
+      // queued and reported later.
       table.scan(number, nullptr, true, [&](const BlockTable::Scanned& one) {
         changes.events.push_back({one.key, one.tier});
       });
@@ -150,8 +150,8 @@ NodeLoad Blocks::load(Nanos now) const {
   load.free_bytes = free_bytes();
   if (tier.online && tier_index.tier()->free_bytes() == 0)
     load.ssd_age = clock.age_of(tier.next_victim, now);
-  // `eviction_age` is how long an unused block survives on this node. If the SSD accepts every
-  // block that DRAM evicts, then a block survives until the SSD evicts it too.
+  // `eviction_age` is how long an unused block survives on this node. That includes its time on the
+  // SSD, provided that the SSD accepts every block.
   if (tier.admits_all) load.eviction_age = std::max(load.eviction_age, load.ssd_age);
   load.excess_bytes = quotas.excess_bytes();
   return load;
@@ -168,8 +168,8 @@ uint64_t Blocks::mean_block_bytes() const {
 }
 
 uint64_t Blocks::spare_bytes(Nanos now) const {
-  // Report unlimited space if eviction is harmless. It is harmless if an SSD takes the evicted
-  // blocks, or if there are old, unwanted blocks to evict.
+  // Report unlimited space if new blocks cannot destroy valuable ones. For example, evicted blocks
+  // may survive on an SSD, or there may be old, unwanted blocks to evict first.
   const bool bounded = planned.is_active(BatchClock::at(now)) && tier_index.tier() == nullptr &&
                        (planned.oldest_overdue() == kNoStamp || quotas.binds());
   return bounded ? evictor.spare_bytes() : NodeLoad::kUnbounded;

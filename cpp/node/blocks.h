@@ -20,7 +20,7 @@ class Blocks {
   Pool& pool_;
 
  public:
-  // `seed` seeds the hash function for keys. `tier` is null on a node without an SSD tier.
+  // `seed` randomises the hashing of keys. `tier` is null on a node without an SSD tier.
   Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& options, uint64_t seed,
          Nanos now);
 
@@ -43,10 +43,10 @@ class Blocks {
   NodeLoad load(Nanos now) const;
   // Returns the free space in DRAM and on SSD. An SSD with a limited write rate is not counted.
   uint64_t free_bytes() const;
-  // Returns how many more bytes the node can store without losing a block that the adaptive
-  // eviction policy wants to keep.
+  // Returns how many more bytes the node can store before it must evict valuable blocks. The
+  // adaptive eviction policy decides which blocks are valuable.
   uint64_t spare_bytes(Nanos now) const;
-  uint64_t mean_block_bytes() const;  // The mean covers only the blocks in DRAM.
+  uint64_t mean_block_bytes() const;  // Returns the mean size of the blocks in DRAM.
   // Checks the bookkeeping of an idle node, and returns the first error or "". `grants` and
   // `leases` are the expected numbers of reserved slots and read leases.
   std::string audit(uint64_t grants, uint64_t leases) const;

@@ -12,7 +12,8 @@ namespace kvstore {
 
 struct StripeChanges {
   uint32_t stripe = 0;
-  // If true, `events` is a full snapshot of this part of the block table, not a list of changes.
+  // `events` normally lists only changes. If `whole` is true, it lists every block in one shard of
+  // the block table.
   bool whole = false;
   StripeItems<BlockEvent> events;
   StripeItems<EvictionRecord> eviction_records{};
@@ -23,8 +24,8 @@ class ChangeLog {
   ChangeLog(const Stripes& stripes, EvictionRecords& eviction_records, bool log_evictions)
       : stripes_(stripes), eviction_records_(eviction_records), log_evictions_(log_evictions) {}
 
-  // REQUIRES: the caller still holds the lock under which it changed the block. This keeps the log
-  // in order, so each master's index converges.
+  // REQUIRES: the caller still holds the lock under which it changed the block. Otherwise the
+  // masters could see changes in the wrong order.
   void add(const LockedStripe& stripe, const BlockKey& key, const Namespace& space, TierKind tier) {
     watches_.add(space, key);
     for (Log& log : logs_[stripe]) {
@@ -55,7 +56,8 @@ class ChangeLog {
   }
   // Makes the node resend its full list of blocks to `master`, or by default to all masters.
   void resync(std::optional<size_t> master = std::nullopt) {
-    if (!master) watches_.lose_all();  // Clients that watch for changes must start over too.
+    // Clients can watch for block changes. Tell them that they may have missed some.
+    if (!master) watches_.lose_all();
     stripes_.for_each([&](const LockedStripe& stripe) {
       for (size_t i = 0; i < kMastersMax; ++i) {
         if (master.value_or(i) == i) logs_[stripe][i] = {};
@@ -78,11 +80,12 @@ class ChangeLog {
   }
 
  private:
-  // A queue holds at most kEventsMax unreported changes. On overflow, the node discards them and
-  // sends the master a full snapshot of that part of the block table.
+  // If more than this many changes pile up in one queue, the node discards them and sends the
+  // master a snapshot instead.
   static constexpr size_t kEventsMax = 16384;
   struct Log {
-    bool synced = false;  // If false, the master needs a full snapshot, so `events` stays empty.
+    // `synced` is false while the master needs a full snapshot. No changes are queued meanwhile.
+    bool synced = false;
     StripeItems<BlockEvent> events;
     StripeItems<EvictionRecord> eviction_records;
   };

@@ -38,8 +38,8 @@ bool Compactor::can_move(const std::vector<Pool::Occupant>& occupants, uint64_t 
     const Entry& entry = stripe->entry(id);
     if (!entry.live() || entry.slot != occupant.slot || entry.busy()) return false;
     const SlotHeader& header = stripe->header(id);
-    // A large block may lie partly outside this 2 MiB frame. The whole block must move, which takes
-    // extra free space.
+    // A large block can span several 2 MiB frames. It must move as a whole, so it needs extra free
+    // space.
     if (header.num_extents > 1 || header.offset % kFrameBytes + header.length > kFrameBytes)
       outside += header.length;
   }

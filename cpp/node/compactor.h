@@ -1,6 +1,5 @@
-// Compactor defragments the DRAM pool. It moves all blocks out of a 2 MiB frame, so that blocks of
-// another size can use the frame. Quotas make this necessary: evicting one tenant's blocks leaves
-// only scattered holes between the blocks of other tenants.
+// Evicting one tenant's blocks leaves scattered holes in the DRAM pool. This class defragments the
+// pool: it moves all blocks out of a 2 MiB frame, so that blocks of another size can use the frame.
 // Threads: any. The class has no thread of its own and never waits.
 #pragma once
 

@@ -39,7 +39,7 @@ bool EvictionHints::classify(const BlockKey& key, std::optional<bool> retain, Sp
     if (retain)
       tier_index_.tier()->classify(*ref,
                                    *retain ? EvictionClass::kRetain : EvictionClass::kEvictFirst);
-    // Try this namespace first for the next key, which probably belongs to it.
+    // The next key is probably in the same namespace, so move that namespace to the front.
     std::swap(space, demoted.front());
     return true;
   }

@@ -19,7 +19,8 @@ class EvictionHints {
   // Returns whether the node holds the block. If `retain` has a value, also marks the block as
   // "keep" (true) or "evict first" (false).
   //
-  // Pass the result of spaces() as `demoted`. `place` is the key's index in its batch.
+  // `demoted` lists the namespaces that have blocks on SSD. `place` is the key's index in its
+  // batch.
   bool classify(const BlockKey& key, std::optional<bool> retain, Spaces& demoted, Nanos now,
                 size_t place);
   Spaces spaces() const;  // Returns the namespaces that have blocks on SSD.

@@ -3,13 +3,13 @@
 namespace kvstore {
 namespace {
 
-// The evictor keeps a reserve of free slots for each block size, so that puts need not wait. The
-// next three constants keep the default reserve small, because free slots cache nothing.
+// The evictor keeps free slots of each size, so that puts need not wait. Free slots waste cache
+// space, so the next three constants limit how many are kept by default.
 constexpr uint64_t kReserveBytes = uint64_t{64} << 20;
 constexpr uint64_t kReserveSlotsMax = 256;
 constexpr uint64_t kReserveShare = 16;  // Keep at most one free slot per 16 stored blocks.
-// Background eviction may wait for the adaptive policy to choose victims. It stops waiting when
-// only 1/4 of its reserve of free slots is left.
+// Background eviction can wait for the adaptive policy to choose victims. Meanwhile, puts use up
+// the reserve of free slots. The wait ends when only 1/4 of that reserve is left.
 constexpr uint64_t kLastReserveShare = 4;
 
 }  // namespace
@@ -37,7 +37,8 @@ std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
                                               const EvictionLimits& limits) {
   auto taken = take_within_quota(tenant, length, limits);
   if (taken || !tier_index_.status().online) return taken;
-  // A very long prompt can fill DRAM with new blocks. Make room by moving some of them to the SSD.
+  // DRAM may be full of blocks that are too new to evict, for example from one very long prompt.
+  // Make room by moving some of them to the SSD.
   return take_within_quota(tenant, length, {.only_demotes = true});
 }
 
@@ -70,8 +71,8 @@ std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t l
   }
 }
 
-// Takes one step towards making room for a block of this size: it evicts one block, or empties one
-// 2 MiB frame. Returns false if it cannot, for example because all blocks are leased or pinned.
+// Frees one block or one 2 MiB frame, to help make room for a new block. Returns false if nothing
+// can be freed, for example because all blocks are leased or pinned.
 bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   if (growing() || table_.num_evictable() == 0) return false;
   // Evicting is pointless if the new block cannot fit beside the leased and pinned blocks.
@@ -82,7 +83,7 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   const SizeClass own = shape.size_class;
   const Stamp own_oldest = victims_.oldest_of(own), other_oldest = victims_.oldest_except(own);
   const bool steal = victims_.is_much_older(other_oldest, own_oldest);
-  // If another size class has much older blocks than this one, evict 2 MiB of them first.
+  // If the blocks of another size are much older, take 2 MiB of memory from them first.
   if (steal && evict_other_frame(own, {std::min(limits.stamp, own_oldest), limits.unwritten,
                                        limits.only_demotes}))
     return true;
@@ -99,8 +100,8 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   return false;
 }
 
-// Frees 2 MiB by compacting the blocks of another size. Returns kStuck if compaction fails despite
-// plenty of free space. More eviction would not help then.
+// Tries to free 2 MiB by defragmenting the slots of other sizes. Returns kStuck if plenty of space
+// is free but cannot be defragmented.
 Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   constexpr uint64_t kStuckBytes = 3 * kFrameBytes;
   Pool::Holes spare = pool_.holes();
@@ -118,8 +119,8 @@ Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   return std::ranges::max(spare) < kStuckBytes ? Compacted::kTooFewHoles : Compacted::kStuck;
 }
 
-// Makes room by evicting a block of an over-quota tenant. Compaction is tried first, because enough
-// space may already be free in slots of other sizes.
+// Makes room by defragmenting the pool if it has enough holes. Otherwise evicts a block of a tenant
+// that is over its quota.
 bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
                                bool spares_retained) {
   if (!victims_.has_quotas()) return false;
@@ -130,8 +131,8 @@ bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
   });
 }
 
-// Makes room by evicting the block that the adaptive policy chooses. Compaction is tried first,
-// because enough space may already be free in slots of other sizes.
+// Makes room by defragmenting the pool if it has enough holes. Otherwise evicts the block that the
+// adaptive policy chooses.
 bool Evictor::evict_by_plan(const Shape& shape, const EvictionLimits& limits) {
   if (!victims_.plan_decides()) return false;
   const Compacted compacted = compact_for(shape);
@@ -150,8 +151,8 @@ std::optional<uint64_t> Evictor::evict_one(const Victims::Query& query,
   return std::nullopt;
 }
 
-// Takes memory from another size class, by emptying its least recently used 2 MiB frame. A frame
-// often mixes old and new blocks, so its newest block determines its age.
+// Takes memory from another size class by emptying its least recently used 2 MiB frame. A frame is
+// as old as its newest block.
 bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
   // A 2 MiB frame cannot be emptied if one of its blocks is in use or was just read, so try
   // several.
@@ -161,8 +162,8 @@ bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
     const auto found = victims_.oldest_frame(own, limits.stamp, passed);
     if (!found) break;
     const auto [oldest, best] = *found;
-    // Reading a large block marks only its first 2 MiB frame as used. Its other frames may look
-    // old, but should be evicted last.
+    // A 2 MiB frame can look old even though it holds the tail of a large block that was just read.
+    // Leave such frames for last.
     if (evict_frame(best, {oldest + 1, limits.unwritten, limits.only_demotes})) return true;
     passed.push_back(best);
   }
@@ -250,8 +251,8 @@ uint64_t Evictor::reserve_lacks(const Shape& shape) const {
 
 // Evicts several blocks of one size, and returns whether it evicted any.
 bool Evictor::evict_batch(const Shape& shape) {
-  // Large blocks vary in size, so there is no telling how many evictions will free enough space.
-  // They are not evicted in batches.
+  // Large blocks are evicted one at a time. Their sizes vary, so we cannot tell in advance how many
+  // must go.
   const auto query =
       shape.size_class == kLargeClass ? std::nullopt : victims_.batch_query(shape.size_class);
   if (!query) return false;
@@ -270,8 +271,8 @@ bool Evictor::refill_reserves() {
     bool found = true;
     while (found && !reserve_full(shape)) {
       if (evict_batch(shape)) continue;
-      // Without an SSD, an evicted block is lost for good. So while enough slots are free, wait for
-      // the adaptive policy to choose the victims.
+      // Without an SSD, evicting the wrong block loses it for good. The adaptive policy chooses
+      // better victims, so wait for its choice as long as enough slots are free.
       const uint64_t last = reserve_for(shape) / kLastReserveShare;
       const bool can_wait = victims_.plan_is_active() && tier_index_.tier() == nullptr &&
                             pool_.free_slots(shape, last + 1) > last;
@@ -279,7 +280,7 @@ bool Evictor::refill_reserves() {
       if (can_wait && !victims_.over_quota().empty()) break;
       if (evict_by_plan(shape, {})) continue;
       if (can_wait && victims_.plan_decides()) break;
-      // Even the oldest block of this size may be recent, so try older blocks of other sizes first.
+      // Prefer to evict blocks of another size if they are older than every block of this size.
       found = evict_other_frame(shape.size_class, {victims_.oldest_of(shape.size_class)}) ||
               evict_one({kNoStamp, nullptr, shape.size_class}, {});
     }
@@ -295,8 +296,8 @@ uint64_t Evictor::spare_bytes() const {
   return bytes;
 }
 
-// Returns the pool's free space, excluding the evictor's reserve. Returns 0 while the node is
-// evicting, because only scattered gaps are left.
+// Returns the pool's free space, excluding the slots that the evictor keeps in reserve. A pool that
+// is evicting blocks counts as full, because its free space is only scattered gaps.
 uint64_t Evictor::free_bytes() const { return table_.evicting() ? 0 : unreserved_bytes(); }
 
 uint64_t Evictor::unreserved_bytes() const {

@@ -11,7 +11,7 @@ namespace kvstore {
 
 // EvictionLimits restricts which blocks may be evicted to make space for a put.
 struct EvictionLimits {
-  // Blocks accessed at or after this time are not evicted, except those marked "evict first".
+  // A block may be evicted only if it was last used before this time, or is marked "evict first".
   Stamp stamp = kNoStamp;
   // If true, eviction does not wait for a busy SSD. It drops the victim without saving a copy.
   bool unwritten = false;
@@ -25,16 +25,17 @@ class Evictor {
 
   // Allocates a slot, evicting within `limits` if necessary.
   std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
-  // Allocates a slot within the tenant's quota. As a last resort, it ignores `limits` and moves
-  // recently used blocks to the SSD.
+  // Allocates a slot within the tenant's quota, evicting blocks if necessary. If `limits` protects
+  // too many blocks, some of the protected ones are moved to the SSD.
   std::optional<Pool::Taken> take_slot(Tenant* tenant, uint64_t length,
                                        const EvictionLimits& limits);
-  // Evicts until every block size in use has its reserve of free slots. Returns false if some size
-  // ran out of victims.
+  // Evicts blocks until there are enough free slots of each size. Returns false if it runs out of
+  // blocks to evict.
   bool refill_reserves();
   bool reserve_full(const Shape& shape) const { return reserve_lacks(shape) == 0; }
   uint64_t free_bytes() const;
-  // Returns how many bytes of "evict first" blocks will remain after background eviction finishes.
+  // Returns the total size of the blocks marked "evict first", minus the bytes that background
+  // eviction is about to free.
   uint64_t spare_bytes() const;
   // Nothing is evicted while the pool's memory is still being populated, since more space is
   // coming.

@@ -30,9 +30,8 @@ struct ManifestNamespace {
   }
 };
 
-// Describes a slot that clients of the old process may still access after a warm restart. Each such
-// client holds a file lock, listed in `locks`. The slot must not be reused until all those locks
-// are released.
+// After a warm restart, old clients may still be using a slot. This record lists the file locks
+// that those clients hold. The slot must not be reused until all the locks are released.
 struct ManifestHold {
   Pool::Place place;
   std::vector<uint64_t> locks;
@@ -115,8 +114,8 @@ uint64_t inode_of(int fd);
 // Reopens the pool's file for one client, and locks the byte at offset `lock`. Returns an empty
 // descriptor on failure.
 Descriptor open_with_lock(int data_fd, uint64_t lock);
-// Tells a restarted node whether a client can still access the pool. Each client holds a file lock
-// until it has closed and unmapped the pool's file.
+// Each client holds a file lock for as long as it has the pool open or mapped. This function
+// returns whether one such lock is still held.
 bool is_locked(int data_fd, uint64_t lock);
 
 }  // namespace kvstore

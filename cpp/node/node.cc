@@ -26,8 +26,8 @@ constexpr int kAudits = 10;
 // a wakeup.
 constexpr Nanos kLookAgain = 10 * kMillisecond;
 
-// Returns a random id, for example for a lease. Each thread has a generator seeded by the kernel,
-// because a system call per request would cost as much as the request itself.
+// Returns a random id, for example for a lease. It uses a per-thread generator, because asking the
+// kernel for every id would be too slow.
 uint64_t next_random() {
   thread_local std::mt19937_64 generator(random_id().high);
   return generator();
@@ -44,7 +44,8 @@ std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
     kept_data = Descriptor(options.kept_pool[0]);
     kept = WarmRestart::claim(kept_data, Descriptor(options.kept_pool[1]), options, &why);
     if (kept == nullptr) {
-      kept_data.reset();  // Release the old pool first, because the new pool needs the memory.
+      // The previous process's pool is unusable. Free its memory before creating a new pool.
+      kept_data.reset();
       add_notice("warning", "the kept pool is not used, and DRAM begins empty: " + why);
     }
   }
@@ -53,7 +54,8 @@ std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
                        options.numa, options.host_root, kept_data.fd()},
                       error);
   if (segment == nullptr) return nullptr;
-  // A forked child must not destroy the node, because it cannot join the parent's threads.
+  // A forked child must not run the node's destructor, which would try to join the parent's
+  // threads.
   return {new Node(std::move(segment), std::move(tier), options, std::move(kept)),
           [owner = getpid()](Node* node) {
             if (getpid() == owner) delete node;
@@ -117,7 +119,8 @@ Node::~Node() {
 }
 
 void Node::stop() {
-  // Clients free the pool's memory if the node crashes. Tell them that this stop is not a crash.
+  // Local clients free a crashed node's shared memory. This is a clean shutdown, so tell them to
+  // leave the memory alone.
   keep_pages_after_death();
   {
     const std::lock_guard lock(mutex_);
@@ -143,15 +146,15 @@ void Node::prefetch(KeySpan keys, const Namespace& space, const CallLimits& limi
 
 void Node::clear_namespace(const std::string& digest, uint32_t version) {
   Namespace* const space = blocks_.namespaces.open(digest);
-  // The namespace is new to this node, and the namespace table is full. There is nothing to clear.
+  // open() fails only for a namespace that this node does not have, so there is nothing to clear.
   if (space == nullptr) return;
   clear(*space, version);
 }
 
 uint32_t Node::clear(Namespace& space, uint32_t to) {
   const RoomChange change(*this);
-  // The version may serve as a counter of upserts (values/upsert_counter.h). If it skips a number,
-  // this node may have missed an upsert, so drop the objects that could be stale.
+  // A helper namespace uses its version number to count upserts (values/upsert_counter.h). If the
+  // count jumps, this node may have missed an upsert, so it drops the objects that could be stale.
   const Namespace* const counted = blocks_.namespaces.find(upsert_counter_of(space.digest));
   if (counted != nullptr && to > space.version.load() + uint64_t{1}) {
     warm_restart_.note_removal_of_all(*counted);
@@ -165,16 +168,16 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
 }
 
 bool Node::make_removals_last(Nanos timeout) {
-  // A disk that failed at startup may come back with the removed blocks still on it. The masters
-  // must then be able to detect that the disk is stale.
+  // Blocks cannot be removed from a disk that failed at startup. That is safe only if the masters
+  // can recognise the disk as stale when it comes back.
   if (tier_ == nullptr) return dead_disks_.empty() || stale_mark_.is_possible.load();
   if (!stale_mark_.is_possible.load())
     return tier_->wait_durable(monotonic_now() + kJournalTimeout);
   const Nanos turn = (timeout > 0 ? std::min(timeout, kJournalTimeout) : kJournalTimeout) / 3;
   for (int i = 0; i < 3 && !stale_mark_.is_stored(); ++i) {
     if (tier_->wait_durable(monotonic_now() + turn)) return true;
-    // The SSD's journal is too slow. Ask the masters to mark the disks as stale, so that a restart
-    // wipes them (stale_mark.h).
+    // The removals have not reached the SSD in time, so a restart could bring the blocks back. To
+    // prevent that, ask the masters to mark this node's disks as stale (stale_mark.h).
     stale_mark_.want();
   }
   return stale_mark_.is_stored();
@@ -188,7 +191,8 @@ NodeLoad Node::load(Nanos now) {
     load_ = blocks_.load(now);
     load_expires_ = now + kMillisecond;
   } else if (load_.free_bytes > 0) {
-    // Keep the free space up to date, or clients could overfill this node.
+    // Subtract new allocations from the cached free space, so that clients do not overfill the
+    // node.
     const uint64_t taken = std::max(load_taken_, pool_.taken_bytes());
     load_.free_bytes -= std::min(load_.free_bytes, taken - std::exchange(load_taken_, taken));
   }
@@ -295,11 +299,11 @@ void Node::populate(uint32_t kept_frames, Copier& helpers) {
   for (uint32_t frame = 0, count = 0; frame < segment_->num_frames(); frame += count) {
     const bool is_new = frame >= kept_frames;
     if (is_new && grows_ && !wait_for_need()) break;
-    // Check the host's free memory at regular intervals. Skip frame 0 (the first 2 MiB), which
-    // Segment::create() has already faulted in.
+    // Check the host's free memory at regular intervals. The first 2 MiB of the pool need no check,
+    // because they are already faulted in.
     if (is_new && frame % kStep == 1 && !wait_for_memory(&error)) break;
-    // With several threads, fault in a whole batch in parallel. The batch ends where the next check
-    // for free memory is due.
+    // With several threads, fault in memory in batches. Each batch ends when it is time to check
+    // the host's free memory again.
     const uint32_t most = helpers.threads() == 1 ? 1 : kStep - (frame + kStep - 1) % kStep;
     count = std::min(most, (is_new ? segment_->num_frames() : kept_frames) - frame);
     if (!segment_->populate(frame, count, helpers, &error)) break;
@@ -425,7 +429,7 @@ Node::Outlook Node::look_for_room(Nanos now) {
   return outlook;
 }
 
-// A concurrent put goes through four stages. Check them in this order, or the put could be missed:
+// This function must notice every concurrent put, so it checks the stages of a put in order:
 //   1. Reserving slots (num_changes_).
 //   2. Writing (`granted`).
 //   3. Committing (num_changes_ again).
@@ -442,8 +446,8 @@ bool RoomWait::useless(uint64_t own) {
   const std::lock_guard lock(node_.mutex_);
   if (!changing && lapse == kNever && granted <= node_.granted_to_waiting_ &&
       node_.frees() == frees_) {
-    // This put gives up and will release its slots. Record that now, so that the other puts keep
-    // waiting instead of giving up too.
+    // This put is giving up, so its slots will soon be free. Let the other waiting puts see that
+    // now, so that they keep waiting.
     node_.granted_to_waiting_ -= std::exchange(own_, 0);
     return true;
   }
@@ -507,8 +511,8 @@ uint64_t Node::stuck_bytes() {
   return bytes;
 }
 
-// The counters are not read atomically, so a concurrent call can cause a false mismatch. The audit
-// therefore retries before it reports a problem.
+// An audit compares counters that other threads may be changing. That can cause a false mismatch,
+// so the audit retries before it reports a problem.
 std::string Node::audit() {
   std::string problem;
   for (int look = 0; look < kAudits; ++look) {

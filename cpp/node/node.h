@@ -31,15 +31,15 @@ class Node {
   Node(const Node&) = delete;
   Node& operator=(const Node&) = delete;
 
-  // Applies a cluster-wide clear: drops the namespace's blocks from before `version`.
+  // Clears a namespace on behalf of the cluster, by dropping all blocks older than `version`.
   void clear_namespace(const std::string& digest, uint32_t version);
   // Invalidates a namespace's blocks by raising its version to `to`.
   uint32_t clear(Namespace& space, uint32_t to);
-  // Opens a client session. Returns null if the node already has too many namespaces, or too many
-  // distinct values of `part_bytes` (the bytes per checksum).
+  // Opens a client session. `part_bytes` is the number of bytes that one checksum covers. Returns
+  // null if the node has reached its limit on namespaces, or on different `part_bytes` values.
   std::shared_ptr<Session> open_session(const std::string& namespace_digest, uint64_t part_bytes);
-  // Clients of one namespace can share leased blocks by passing a ticket. This call gives `session`
-  // its own leases on those blocks. Returns null if the ticket is unknown.
+  // A ticket lets one client share its leased blocks with another client of the same namespace.
+  // This call leases the ticket's blocks for `session`, or returns null if the ticket is unknown.
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket, Session& session);
 
   // tier(), ssd_tier() and ssd() return null on a node without an SSD tier.
@@ -88,8 +88,8 @@ class Node {
   // length_error on failure.
   Descriptor open_for_client(Session& session);
   void keep_pages_after_death() { segment_->tail().num_needs.fetch_add(1); }
-  // Prepares for a warm restart. From now on, a shared-memory client's slots stay allocated after
-  // its session ends, because the client may still access them.
+  // Prepares for a warm restart. Local clients can still access their slots during the restart, so
+  // from now on the node keeps those slots allocated when a session ends.
   void begin_keeping_pool();
   Nanos away_for() const { return limits_.keeping_pool.load() ? keep_pool_ns_ : 0; }
   // Stops the node's threads, and returns the file that describes the pool for a warm restart.
@@ -120,7 +120,7 @@ class Node {
        std::unique_ptr<Manifest> kept);
   struct Outlook {
     uint64_t granted = 0;  // Counts the slots reserved by unfinished puts.
-    Nanos lapse = kNever;  // Holds the earliest expiry time of any read lease.
+    Nanos lapse = kNever;  // `lapse` is the time at which the next read lease expires.
   };
   Outlook look_for_room(Nanos now);
   // Returns a counter that increases whenever space may have been freed.
@@ -166,17 +166,16 @@ class Node {
   const uint64_t dram_bytes_, pool_id_;
   const Nanos keep_pool_ns_;
 
-  std::mutex load_mutex_;
-  // load_mutex_ guards the next three members.
+  std::mutex load_mutex_;  // This mutex guards the next three members.
   NodeLoad load_;
-  uint64_t load_taken_ = 0;  // The pool had load_taken_ bytes in use when load_ was last updated.
+  // load_taken_ is the number of pool bytes that were in use when load_ was last updated.
+  uint64_t load_taken_ = 0;
   Nanos load_expires_ = 0;
 
-  mutable std::mutex mutex_;
-  // mutex_ guards the members from here to granted_to_waiting_.
+  mutable std::mutex mutex_;  // This mutex guards the members from here to granted_to_waiting_.
   std::vector<std::weak_ptr<Session>> sessions_;
-  // Keeps sessions alive during the shutdown for a warm restart, so that their slots can be listed
-  // for the next process.
+  // Before a warm restart, the node must record which slots each session uses. This list keeps the
+  // sessions alive until then.
   std::vector<std::shared_ptr<Session>> kept_sessions_;
   std::string population_error_;
   uint64_t refills_wanted_ = 0;
@@ -193,8 +192,8 @@ class Node {
   std::condition_variable grow_;     // Wakes the populator thread at shutdown.
   bool warned_of_shortage_ = false;  // Only the populator thread uses this flag.
   std::thread populator_;
-  // liveness_ lets local clients detect the node's death. The kernel signals them as soon as the
-  // node's eviction thread exits.
+  // liveness_ makes the kernel notify local clients when the node dies. The node counts as dead
+  // once its eviction thread has exited.
   LivenessMark liveness_;
   std::thread evictor_;
   std::condition_variable scrub_;  // Wakes the scrubber thread at shutdown.
