@@ -8,8 +8,8 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kBufferBytesMin = uint64_t{64} << 10;
-// DMA is used if a block's contiguous ranges average at least 32 KiB. For such ranges, DMA is as
-// fast as the copy kernel, and takes no SMs from the model.
+// A block is copied by DMA if its contiguous ranges average at least 32 KiB. At that size, DMA is
+// as fast as the copy kernel, and leaves the GPU's SMs free for the model.
 constexpr uint64_t kBatchedPieceBytesMin = uint64_t{32} << 10;
 // If the driver cannot batch copies, each contiguous range costs a driver call. DMA then pays off
 // only for ranges of 1 MiB or more.

@@ -23,7 +23,7 @@ enum class GpuFlow : uint8_t { kToGpu, kFromGpu };
 
 struct DeviceCopy {
   uintptr_t device;
-  uint8_t* host;  // `host` is usually host memory, but may also be a staging buffer on the GPU.
+  uint8_t* host;  // Despite its name, `host` can point to either host memory or a GPU buffer.
   uint64_t bytes;
 };
 
@@ -40,8 +40,8 @@ class DeviceStream {
 
   // There are two staging buffers, so that the CPU can work on one while the GPU copies the other.
   //
-  // Grows buffer 0 or 1 to at least `bytes`, and returns it. Returns null and sets `error` on
-  // failure.
+  // Returns one of the two staging buffers, enlarged if necessary. `half` is its index. Returns
+  // null and sets `error` on failure.
   // REQUIRES: no copy is in flight on this buffer.
   uint8_t* memory(size_t half, uint64_t bytes, std::string* error);
 
@@ -75,9 +75,8 @@ class DeviceStream {
   std::array<PinnedBuffer, 2> halves_;
   PinnedBuffer table_;
   std::unique_ptr<DeviceMemory> device_table_;
-  // outgrown_ keeps the old buffers that larger ones have replaced. Freeing them would block until
-  // the GPU is idle. Buffer sizes are powers of two, so keeping them at most doubles the memory
-  // use.
+  // outgrown_ holds buffers that have become too small. They are kept because freeing them would
+  // block until the GPU is idle. This at most doubles the memory use.
   std::vector<void*> outgrown_;
   std::vector<std::unique_ptr<DeviceMemory>> outgrown_tables_;
 };

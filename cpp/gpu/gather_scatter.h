@@ -2,8 +2,8 @@
 // ("flat") buffer, and converts their layout as it copies. The flat buffer is the pinned DRAM pool
 // or a staging buffer.
 //
-// Each byte range to copy is divided into tiles, and a warp copies one tile at a time. The warp
-// accesses host memory sequentially, to fill whole PCIe packets.
+// The data is divided into small tiles, and each warp copies one tile at a time. A warp accesses
+// host memory sequentially, to fill whole PCIe packets.
 //
 // Both host code and the kernel (gather_scatter.cu) use this header. It has no #includes, because
 // NVRTC has no standard library.
@@ -149,8 +149,7 @@ KVSTORE_KERNEL_CODE void copy_tile(const Launch& launch, const Move& move, const
   copy_words<unsigned char>(sources, targets, count, memory);
 }
 
-// Each byte range to copy is split into numbered tiles. Returns the index of the range that
-// contains `tile`, searching from index `first`.
+// Returns the index of the Move that `tile` belongs to. The search starts at index `first`.
 template <class Memory>
 KVSTORE_KERNEL_CODE u32 find_move(const Launch& launch, u32 first, u32 tile, Memory& memory) {
   for (u32 last = launch.num_moves - 1; first < last;) {

@@ -30,7 +30,7 @@ class GpuCall {
 
   const Device& device() const { return device_; }
   // A put copies its data in slices of this size, so that the CPU can checksum one slice while the
-  // GPU copies the next. The size balances this overlap against the number of driver calls.
+  // GPU copies the next. Smaller slices would need more driver calls.
   uint64_t save_slice_bytes() const { return std::max(uint64_t{4} << 20, bytes_ / 20); }
 
   // This callback waits until the engine's kernels have finished with the KV cache. It sets
@@ -56,8 +56,8 @@ class GpuCall {
   // Otherwise returns kOk.
   Status gave_up() const { return gave_up_.load(); }
 
-  // Marks this put or get as failed. Only the first error is kept, and an empty string is ignored.
-  // Threads that already have a CUDA stream may continue to copy.
+  // Marks this put or get as failed, but does not stop threads that are already copying. Only the
+  // first error is kept. An empty `error` has no effect.
   void fail(const std::string& error) {
     const std::lock_guard lock(mutex_);
     if (error_.empty()) error_ = error;
@@ -78,7 +78,7 @@ class GpuCall {
   std::string error_;  // mutex_ guards the error.
 };
 
-// Returns null for blocks in host memory.
+// Returns the GpuCall that the blocks belong to, or null if they are in host memory.
 inline GpuCall* gpu_of(std::span<const BlockMemory> blocks) {
   return blocks.empty() ? nullptr : blocks.front().gpu();
 }
@@ -90,8 +90,8 @@ class CallStream {
   explicit CallStream(GpuCall& call) : call_(call), current_(call.device()) {
     if (!call.failed()) stream_ = call.device().take_stream(&error_);
     noted(stream_ != nullptr);
-    // The background thread that pins host memory pauses while this counter is above zero. Count a
-    // transfer only once it starts, so that queued transfers do not delay the pinning.
+    // Pause the background pinning of host memory while this transfer runs. A transfer that is
+    // merely queued should not delay the pinning.
     call.device().calls_running().fetch_add(1);
   }
   ~CallStream() {

@@ -19,13 +19,12 @@ struct BlockSpan {
   const BlockMemory* block;
   uint64_t first;
   uint64_t bytes;
-  // `flat` is where the block starts in the DRAM pool or staging buffer, even if the range to copy
-  // starts in the middle of the block.
+  // `flat` is the address of the block's byte 0 in the DRAM pool or staging buffer.
   uintptr_t flat;
 };
 
-// FlatStride describes a buffer in which a block is stored as pieces of `width` bytes that start
-// `stride` bytes apart. A width of 0 means that the block is contiguous.
+// This struct describes a block that is stored in evenly spaced pieces. `width` is the size of a
+// piece in bytes, or 0 if the block is contiguous.
 struct FlatStride {
   uint64_t width = 0;
   uint64_t stride = 0;
@@ -41,15 +40,15 @@ class MoveTable {
   MoveTable(std::span<const BlockSpan> spans, FlatStride flat);
 
   uint64_t bytes() const;
-  // Writes the kernel's input arrays to `host`, and returns its launch argument. Before the launch,
-  // the caller must make the arrays available at the GPU address `device`.
+  // Writes this table to `host`, and returns the kernel's launch argument. The kernel will read the
+  // table at the address `device`, so the caller must make it available there.
   kernel::Launch write(uint8_t* host, uint64_t device, bool to_gpu) const;
 
  private:
   struct ShapeExtent {
     uint64_t end_byte;
-    // The kernel's loads and stores must be aligned. `offsets` is the bitwise OR of all lengths,
-    // strides and base addresses, so its lowest set bit is the alignment that they all share.
+    // `offsets` is the bitwise OR of all lengths, strides and base addresses. Its lowest set bit
+    // gives their common alignment.
     uint64_t offsets;
   };
   struct Shapes {

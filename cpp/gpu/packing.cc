@@ -74,8 +74,8 @@ void Packing::lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
     shape[i] = static_cast<int64_t>(count);
     strides[i] = static_cast<int64_t>(packed);
     if (stride < 0) {
-      // This dimension runs backwards in GPU memory, and DMA cannot reverse it. Copy from its
-      // lowest address, and let it run backwards in the staging buffer too.
+      // DMA cannot reverse the order of elements, so a negative stride on the GPU stays negative in
+      // the staging buffer.
       strides[i] = -strides[i];
       base += (count - 1) * packed;
       piece.device -= (count - 1) * static_cast<uint64_t>(distance);
@@ -115,8 +115,8 @@ void Packing::add_copies(size_t block, uint64_t bytes, std::vector<DeviceCopy>* 
     for (const Piece& piece : layout_of_[block]->pieces)
       add_copy({memory.origin() + piece.device, start + piece.host, piece.bytes}, copies);
   } else {
-    // Only part of the block is wanted, but the precomputed DMA copies would move all of it. Walk
-    // through the block instead, and add one copy for each contiguous range.
+    // The caller wants only the start of the block. Add one DMA copy for each contiguous range in
+    // that part.
     MemoryCursor device(memory, 0), host(on_host_[block], 0);
     while (bytes > 0) {
       const std::span<uint8_t> theirs = device.next(bytes);

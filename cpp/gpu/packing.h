@@ -1,11 +1,11 @@
-// Packing decides where the bytes of GPU blocks go in a host staging buffer. It is used when the
-// gather/scatter kernel is unavailable, so all data must move by DMA.
+// This class lays out GPU blocks in a host staging buffer. It is used when the gather/scatter
+// kernel is unavailable and all data must move by DMA.
 //
-// The staging buffer keeps the bytes in the same order as GPU memory, but without the gaps. Each
-// contiguous GPU range then needs only one DMA copy, even if it interleaves heads and tokens.
+// The staging buffer keeps a block's bytes in the same order as on the GPU. Each contiguous GPU
+// range then needs only one DMA copy.
 //
-// The CPU converts between the GPU's layout and the stored layout. It does so while it copies a
-// block into or out of the staging buffer and computes the checksum.
+// The store may order a block's bytes differently from the GPU. The CPU reorders them as it copies
+// the block into or out of the staging buffer.
 //
 // Threads: only one thread may use an object at a time.
 #pragma once
@@ -34,8 +34,8 @@ class Packing {
   void add_copies(size_t block, uint64_t bytes, std::vector<DeviceCopy>* copies) const;
 
  private:
-  // A Piece is one contiguous range of a block. `device` is its offset from the block's GPU
-  // address. `host` is its offset from the block's address in the staging buffer.
+  // A Piece is one contiguous range of a block. `device` and `host` are its offsets within the
+  // block, on the GPU and in the staging buffer respectively.
   struct Piece {
     uint64_t device;
     uint64_t host;

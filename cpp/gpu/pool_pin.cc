@@ -23,14 +23,14 @@ constexpr uint64_t kPinChunkBytes = 16 * kFrameBytes;
 constexpr int kPausePerPin = 4;
 constexpr std::chrono::milliseconds kCallPoll{1}, kPinPauseMax{200};
 constexpr std::chrono::milliseconds kBackingPoll{50}, kRoomPoll{1000};
-// The pinning thread pauses while GPU transfers are running. After this many pauses in a row it
-// continues anyway, so that it cannot starve.
+// The pinning thread yields to GPU transfers at most this many times in a row, so that it cannot
+// starve.
 constexpr int kPausesForCallsMax = 20;
 // Pinning host memory needs GPU memory for page tables. The pinning thread pauses while the GPU has
 // less than 256 MiB free.
 constexpr size_t kGpuSpareBytes = size_t{256} << 20;
-// Pinning a chunk should use at most this much GPU memory, so any excess is attributed to the
-// engine. (The page tables need only 64 KiB, but the driver allocates 2 MiB at a time.)
+// Pinning one chunk is assumed to use at most this much GPU memory. Its page tables need only
+// 64 KiB, but the driver allocates 2 MiB at a time.
 constexpr uint64_t kChunkCostBytesMax = uint64_t{4} << 20;
 
 // The inference engine counts as idle if it has started no step or transfer for this long. Pinning
@@ -40,8 +40,8 @@ constexpr Nanos kGrowthEndsAfter = 1'000 * kMillisecond;
 
 std::atomic<Nanos> engine_busy_until{0};
 PinTotals all_pins;
-// `pools_unpinning` counts the DRAM pools that are being unpinned. Unpinning frees GPU memory, so
-// no warning about low GPU memory is logged meanwhile.
+// `pools_unpinning` counts the DRAM pools that are being unpinned. While it is above zero, warnings
+// about low GPU memory are suppressed, because some memory is about to be freed.
 std::atomic<int> pools_unpinning{0};
 
 std::string in_mib(uint64_t bytes) { return std::to_string(bytes >> 20); }
@@ -237,6 +237,7 @@ bool PoolPin::pin_chunk(Worker& worker, uint64_t chunk_bytes, std::string* error
   const size_t before = worker.spare;
   auto pin = worker.device.pin(worker.pool.subspan(bytes(), chunk_bytes), error);
   if (pin == nullptr || !worker.measure_spare(error)) return false;
+  // Cap the measured cost, because the engine may have allocated GPU memory at the same time.
   const uint64_t cost =
       std::min<uint64_t>(before - std::min(before, worker.spare), kChunkCostBytesMax);
   worker.pins.push_back({std::move(pin), cost});

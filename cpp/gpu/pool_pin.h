@@ -2,8 +2,8 @@
 // in 2 MiB-aligned chunks, as the node faults the memory in.
 //
 // Threads: the class is thread-safe.
-// Ownership: the pool stays pinned until this object is stopped or destroyed. Do that after the
-// last GPU copy, and before the pool is unmapped.
+// Ownership: stop() or the destructor unpins the pool. Finish all GPU copies first, then unpin the
+// pool, and only then unmap it.
 #pragma once
 
 #include <atomic>
@@ -37,8 +37,8 @@ class PoolPin {
   PoolPin(const PoolPin&) = delete;
   PoolPin& operator=(const PoolPin&) = delete;
 
-  // Starts pinning; later calls do nothing. The `backed` callback returns how many bytes of the
-  // pool the node has faulted in so far.
+  // Starts pinning the pool. A second call does nothing. `backed` must return how many of the
+  // pool's bytes are backed by physical memory so far.
   // REQUIRES: device.prepare() has succeeded.
   void start(const Device& device, std::span<uint8_t> pool, std::function<uint64_t()> backed);
   void stop();  // Unpins the whole pool, and returns when that is done.

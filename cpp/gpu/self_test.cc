@@ -65,7 +65,7 @@ class Tester {
            (!paths.direct() || by_launch(host_.data(), 640));
   }
 
-  // Waits for the failed test's copies to finish, and returns its error message.
+  // Call this after a test fails. It waits for pending copies, and returns the error message.
   std::string failure() {
     std::string why = "the self-test failed: " + error;
     if (stream_ != nullptr && !stream_->wait(&error)) why += "; " + error;
@@ -79,8 +79,8 @@ class Tester {
         !driver.worked(driver.find_kernel(&paths.kernel, module, kernel::kName), "find the kernel",
                        &error))
       return false;
-    // These five lengths make the kernel use 16-, 8-, 4-, 2- and 1-byte accesses. The 640-byte case
-    // is large enough that a warp needs several iterations.
+    // Test one length for each of the kernel's access sizes: 16, 8, 4, 2 and 1 bytes. The first
+    // length is large, so that a warp has to loop several times.
     return std::ranges::all_of(std::array{640, 24, 12, 6, 3},
                                [this](int piece) { return by_launch(flat_, piece); });
   }

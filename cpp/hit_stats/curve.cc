@@ -21,11 +21,12 @@ constexpr double kFadeNanos = 6 * 3600e9;
 // A lookup is ignored if it has far more sampled keys than expected. This margin allows for random
 // variation.
 constexpr size_t kUnlikely = 24;
-// The sampling rate is adjusted so that the store holds kHeldMin to kHeldMax sampled keys.
+// The sampling rate is adjusted to keep the number of sampled blocks in the store between kHeldMin
+// and kHeldMax.
 constexpr size_t kHeldMin = 256, kHeldMax = 2048, kSeenMax = 8 * kHeldMax;
 
-// Returns a key's id in the simulated caches. The id keeps the hash bits that decide whether the
-// key is sampled, so is_sampled() also works on the id.
+// Returns a key's id in the simulated caches. is_sampled() gives the same answer for the id as for
+// the key.
 uint64_t sample_name(const BlockKey& key, uint64_t seed) {
   constexpr uint64_t kHashBits = (uint64_t{1} << 40) - 1;
   return (lot_of(key) & ~kHashBits) | (block_name(key, seed) & kHashBits);
@@ -153,8 +154,8 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
     for (const auto& shadow : shadows_) shadow->misses = 0;
     asked_ = really_missed_ = window_ = idle_ = 0;
   }
-  // Simulate the eviction policy of the larger tier. The SSD uses LRU unless adaptive eviction is
-  // configured.
+  // DRAM and SSD may use different eviction policies, so simulate the policy of the larger tier.
+  // The SSD supports only LRU (`by_age`) and the adaptive policy.
   const bool by_age = size.ssd_bytes > size.dram_bytes && size.policy != PolicyKind::kAdaptive;
   const PolicyKind policy = by_age ? PolicyKind::kLru : size.policy;
   if (shadows_.empty() || policy != policy_) restart(size, policy, now);
@@ -177,8 +178,8 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   for (size_t i = 0; i < shadows_.size(); ++i) {
     PolicyCache& cache = shadows_[i]->cache;
     if (shift > before) cache.remove_if([&](uint64_t name) { return !is_sampled(name, shift); });
-    // Cap the size of the simulated cache. Only a mostly empty store reaches the cap, and such a
-    // store evicts nothing, so the hit ratio is unaffected.
+    // Limit the size of the simulated cache. The limit takes effect only while the store is mostly
+    // empty, when capacity does not affect the hit ratio.
     cache.set_capacity(static_cast<size_t>(kFactors[i] * std::min<double>(sampled, 4 * kHeldMax)));
   }
   // Lookups normally wait briefly, so that they can be simulated in time order. If the queue is
@@ -200,8 +201,8 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
   evicted_before_ = eviction_records_.num_evicted();
 }
 
-// Another master may report a block late. This function adds the block to the earlier estimates of
-// the store's size. Otherwise a store that evicts blocks within seconds would look too small.
+// Corrects the recent counts of stored blocks when a sample arrives late from another master.
+// Without this correction, short-lived blocks would never be counted.
 void Curve::count_late(const BlockKey& key, const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   if (counts_.empty() || counts_.back().time < match.time || !is_sampled(lot_of(key), shift))
@@ -247,7 +248,8 @@ void Curve::measure(const Holdings::Size& size) {
       static_cast<double>(std::max(counts_.back().blocks, full_ ? counts_.front().blocks : 0));
   if (seen == 0) return;
   double blocks = seen;
-  // Blocks that were stored before sampling began are not in the sample, so scale the count up.
+  // The sample lacks the blocks that were stored before sampling began. Scale the estimate up to
+  // include them.
   if (put < used) blocks = std::min(static_cast<double>(size.blocks), seen * used / (put + 1));
   blocks = std::max(blocks, seen) / fill;
   const bool steady = full_ && std::abs(blocks - capacity_) < blocks / 4;
@@ -269,8 +271,7 @@ void Curve::choose_shift(size_t held, bool overloaded, Nanos now) {
   shift_.store(shift);
 }
 
-// Runs one prefix lookup through the simulated caches, and counts the misses. Counting hits would
-// be noisier, because most hits can come from a few popular keys, which the sample may not include.
+// Runs one prefix lookup through the simulated caches.
 void Curve::replay(const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   std::vector<uint64_t> names;
@@ -283,17 +284,19 @@ void Curve::replay(const wire::SampledMatch& match) {
   const auto microseconds = static_cast<uint64_t>(std::max<Nanos>(0, match.time - began_) / 1000);
   for (const auto& shadow : shadows_) {
     const PolicyCache::Used used = shadow->cache.use(names, microseconds);
+    // Count misses rather than hits. A hit count would depend too much on whether a few popular
+    // keys happen to be in the sample.
     shadow->misses += static_cast<double>((names.size() - used.hits) << shift);
     shadow->filled |= !used.evicted.empty();
   }
 }
 
-// Adjusts the simulated hit ratios towards the real one. The simulation tends to be optimistic,
-// because a real prompt loses all hits after its first evicted block.
+// Corrects the simulated hit ratios using the store's real hit ratio. The simulation tends to be
+// optimistic: it sees only sampled blocks, but losing any block cuts a real prefix short.
 Curve::Ratios Curve::calibrated(Ratios ratios) const {
   constexpr size_t kToday = 2;
-  // Calibration moves each point of the curve at most 30% of the way to its neighbour. A larger
-  // move could hide a serious simulation error.
+  // kSlideMax limits how far the simulated hit ratios are corrected. A large correction could hide
+  // a serious error in the simulation.
   constexpr double kSlideMax = 0.3;
   const double real = 1 - really_missed_ / asked_;
   const bool down = real < ratios[kToday];
@@ -305,8 +308,8 @@ Curve::Ratios Curve::calibrated(Ratios ratios) const {
   if (next[kToday] == ratios[kToday]) return ratios;
   const double slide =
       std::clamp((real - ratios[kToday]) / (next[kToday] - ratios[kToday]), 0.0, kSlideMax);
-  // If the curve is nearly flat, make a smaller adjustment. On a flat curve, a little noise in the
-  // hit ratio looks like a large error in the cache size.
+  // Apply less correction if the hit ratio barely changes with cache size. In that case, a little
+  // noise could cause a large correction.
   const double trust = std::min(1.0, std::abs(next[kToday] - ratios[kToday]) / 0.05);
   for (size_t i = 0; i < ratios.size(); ++i) ratios[i] += trust * slide * (next[i] - ratios[i]);
   return ratios;
@@ -316,8 +319,8 @@ void Curve::publish(const Holdings::Size& size, Nanos now) {
   const auto passed = static_cast<double>(now - std::exchange(faded_, now));
   const double keep = std::exp(-passed / kFadeNanos);
   window_ = window_ * keep + kFadeNanos * (1 - keep);
-  // publish() is called regularly as long as lookups arrive. A long gap since the last call
-  // therefore means that there was no traffic, so count the gap as idle time.
+  // This function runs regularly while there is traffic, so a long gap between calls counts as idle
+  // time.
   const auto gap_max = static_cast<double>(std::max(kDelay, timing.master.recent_period / 30));
   idle_ = idle_ * keep + std::max(0.0, kFadeNanos * (1 - keep) - gap_max);
   wire::LiveCurve curve{size.dram_bytes,

@@ -1,17 +1,17 @@
-// Curve estimates the hit ratio that the store would have if it were smaller or larger. Its input
-// is the prefix lookups of the running store.
+// This class estimates the hit ratio that the store would have if it were smaller or larger. It
+// works from the prefix lookups of the running store.
 //
-// A sample of the keys is replayed through small simulated caches (shadow caches). They run the
-// store's eviction policy at 0.25 to 8 times the store's capacity.
+// It simulates caches of 0.25 to 8 times the store's capacity (shadow caches). They use the store's
+// eviction policy, but hold only a sample of the keys.
 //
-// Curve estimates the store's capacity in blocks by counting the sampled keys in the store. It
-// therefore needs no model of the space used by TP ranks, replicas, KV groups or rounding.
+// The number of blocks that fit in the store depends on TP ranks, replicas, KV groups and rounding.
+// This class therefore measures that number instead of calculating it.
 //
-// Each master sees only some of the lookups, so the masters exchange their samples. The simulation
-// runs with a short delay, so that it can process all samples in time order.
+// Each master sees only some of the lookups, so the masters exchange their samples. Samples are
+// queued briefly, so that they can be processed in time order.
 //
-// Any thread may call a Curve. It owns a background thread, which starts with the first sample and
-// sleeps while none is queued. The Holdings and EvictionRecords must outlive that thread.
+// The class is thread-safe. It starts a background thread when the first sample arrives. The
+// Holdings and EvictionRecords objects must outlive that thread.
 #pragma once
 
 #include <condition_variable>
@@ -76,17 +76,17 @@ class Curve {
   const Holdings& holdings_;
   EvictionRecords& eviction_records_;
   const bool shared_;
-  // One key in 2^shift_ is sampled. All masters must sample the same keys, so each proposes a value
-  // (wish_), and the largest proposal wins.
+  // One key in 2^shift_ is sampled. wish_ is the shift that this master would prefer. All masters
+  // must sample the same keys, so they use the largest wish.
   std::atomic<unsigned> shift_{0}, wish_{0};
-  // Some lookups contain no sampled key. These counters record how many blocks such lookups
-  // requested and missed, so that the hit ratio still includes them.
+  // A lookup counts towards the hit ratio even if none of its keys is sampled. Such a lookup is
+  // added to these two counters.
   std::atomic<uint64_t> blocks_{0}, missed_{0};
 
   mutable std::mutex mutex_;
   // mutex_ guards the fields below.
   std::vector<wire::SampledMatch> arrived_, outbox_;
-  size_t num_waiting_ = 0, num_in_outbox_ = 0;  // Both queue lengths are measured in keys.
+  size_t num_waiting_ = 0, num_in_outbox_ = 0;  // These fields count keys, not lookups.
   // Another master can ask this one to sample only 1 in 2^s keys. wished_until_[s] is the time at
   // which that request expires.
   std::array<Nanos, kShiftMax + 1> wished_until_{};
@@ -97,8 +97,7 @@ class Curve {
 
   // Only the background thread uses the fields below.
   std::multimap<Nanos, wire::SampledMatch> waiting_;
-  // seen_ tracks the sampled keys that the store holds. It also keeps recently missed keys, because
-  // an engine may be about to store them.
+  // seen_ holds the sampled keys that are cached, or that missed recently and may soon be put.
   std::unordered_map<uint64_t, Seen> seen_;
   // counts_ holds the recent estimates of the store's block count, oldest first.
   std::deque<Count> counts_;
@@ -106,8 +105,8 @@ class Curve {
   PolicyKind policy_ = PolicyKind::kLru;
   // capacity_ is the estimated number of prompt blocks that fit in the store, or zero if unknown.
   double capacity_ = 0;
-  // These totals describe the real store, and decay over time like the simulated ones. asked_ and
-  // really_missed_ are in blocks. window_ (elapsed time) and idle_ are in nanoseconds.
+  // asked_ and really_missed_ count the blocks that clients requested and missed. window_ and idle_
+  // are the elapsed and idle time in nanoseconds. All four decay exponentially.
   double asked_ = 0, really_missed_ = 0, window_ = 0, idle_ = 0;
   bool full_ = false;
   Nanos began_ = 0, faded_ = 0, raised_ = 0;

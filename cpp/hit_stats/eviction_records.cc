@@ -15,9 +15,9 @@ auto& bucket_of(auto& buckets, uint64_t name) { return buckets[name >> 4 & (buck
 
 }  // namespace
 
-// Grows the hash table. Entries do not store their full hash, so they cannot be rehashed. Instead,
-// the larger table is filled with copies of the old one. The duplicate entries are harmless, and
-// are eventually overwritten.
+// Grows the hash table. An entry's new bucket is unknown, because only part of its hash is stored.
+// Each entry is therefore copied to every bucket that it might belong in. The extra copies are
+// harmless.
 void EvictionRecords::grow(Buckets& buckets, bool sampled) const {
   const uint64_t wanted = std::max(kEvictionRecordsMin, held_.load(std::memory_order_relaxed) / 2) /
                           (sampled ? 4 : 1) / kParts / kWays;
@@ -40,7 +40,7 @@ void EvictionRecords::add(EvictionRecord eviction_record, Nanos now) {
     try {
       grow(part.tables[table], table == 1);
     } catch (const std::bad_alloc&) {
-      // There is no memory to remember this eviction. Mark the history as incomplete up to now.
+      // The allocation failed, so this eviction is not recorded. Mark the history as incomplete.
       horizons_[table].store(tick, std::memory_order_relaxed);
       continue;
     }

@@ -1,9 +1,9 @@
 // EvictionRecords remembers why and when blocks left the store, so that misses can be explained.
 //
-// The main table has about one 8-byte entry for every two blocks in the store. A second table
-// samples 1 key in 32, and remembers evictions eight times as long.
+// Evictions are kept in two hash tables. The first covers all keys, and uses about 4 bytes per
+// block in the store. The second covers only 1 key in 32, but goes back eight times as far.
 //
-// The table stores only 28 bits of each block's hash. About one lookup in 30 million therefore
+// An entry stores only 28 bits of its block's hash. About one lookup in 30 million therefore
 // finds another block's eviction by mistake.
 //
 // All methods are thread-safe. The mutexes are last in the lock order. The class reads no clock:
@@ -29,8 +29,8 @@ class EvictionRecords {
     Nanos when;
   };
   std::optional<Known> find(uint64_t name) const;
-  // Returns the time up to which evictions may have been forgotten. Pass true for `sampled` to ask
-  // about the sampled keys, which have a longer history.
+  // Returns the time since which all evictions are remembered. Sampled keys have a longer history;
+  // set `sampled` to ask about those.
   Nanos horizon(bool sampled) const { return time_of(horizons_[sampled ? 1 : 0].load()); }
   Nanos start() const { return start_; }
   void fit(uint64_t held_blocks) { held_.store(held_blocks, std::memory_order_relaxed); }

@@ -79,8 +79,7 @@ void HitStats::end_idle(const std::function<bool(const std::string&)>& has_block
   });
 }
 
-// Adds an expired namespace's hits and misses to the total for all expired namespaces. Block sizes
-// differ between namespaces, so the counts are converted from blocks to tokens.
+// Adds an expired namespace's hits and misses to the total for all expired namespaces.
 void HitStats::add_to_ended(const Space& space) {
   if (counts_of(space).matched == 0 && space.prompt_tokens == wire::PromptTokens{}) return;
   const wire::MatchCount blocks = blocks_of(space);
@@ -88,6 +87,7 @@ void HitStats::add_to_ended(const Space& space) {
   ended_blocks_.hits += blocks.hits;
   std::shared_ptr<Space>& sum = spaces_[wire::kEndedSpaces];
   if (sum == nullptr) sum = std::make_shared<Space>(wire::kEndedSpaces);
+  // Namespaces have different block sizes, so convert the counts to tokens before adding them up.
   const uint64_t tokens = std::max(1U, space.block_tokens.load());
   sum->dram_hits += space.dram_hits * tokens;
   sum->ssd_hits += space.ssd_hits * tokens;
@@ -151,8 +151,8 @@ bool HitStats::add_client_counters(Space& space, const wire::ClientCounters& cli
     for (size_t i = 0; !chain && i < keys.size(); ++i)
       unreachable += count_lookup(space, {&keys[i], 1}, i < hits ? 1 : 0, cut_off, now);
   }
-  // Failed reads are later subtracted from the hits, so cap them at the number of hits. The cap is
-  // needed because another master may have counted some of this client's hits.
+  // Never count more failed reads than hits. A client can report more, because some of its hits may
+  // have been counted by another master.
   const std::lock_guard lock(mutex_);
   uint64_t left = space.dram_hits.load() + space.ssd_hits.load() -
                   std::reduce(space.unread.begin(), space.unread.end());
@@ -181,8 +181,8 @@ std::optional<EvictionRecords::Known> HitStats::find(const Space& space, const B
   return unnamed && (!named || unnamed->when > named->when) ? unnamed : named;
 }
 
-// A prefix lookup stops at the first missing block, so later blocks miss for the same reason. For
-// example, if 10 blocks were stored and block 3 was evicted, blocks 3 to 10 all count as evicted.
+// One missing block makes the rest of a stored prefix unusable. For example, if block 3 of 10 was
+// evicted, eviction is blamed for all the misses from block 3 to block 10.
 wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_only,
                                   Nanos now) const {
   wire::Explained why;
@@ -190,7 +190,7 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
   const Nanos horizon = eviction_records_.horizon(false);
   const auto sampled = std::ranges::find_if(missing, is_remembered_long);
   why.remembers = now - (sampled == missing.end() ? horizon : eviction_records_.horizon(true));
-  // The eviction history is complete only after `horizon`. An eviction before that counts as old.
+  // is_old returns true if a block was evicted before `horizon`, where the full history begins.
   const auto is_old = [&](const BlockKey& key) {
     const auto known = find(space, key, named_only);
     return known && known->when <= horizon;
@@ -199,8 +199,8 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
     why.cause = Cause::kNodeAway;
   } else {
     auto known = find(space, missing.front(), named_only);
-    // Old evictions are remembered only for a sample of the keys. If this key has no record, assume
-    // that it was evicted together with the next sampled key.
+    // This block's eviction may have been forgotten. Sampled blocks are remembered for longer, so
+    // use the record of the next sampled block in the prompt.
     if (!known && sampled != missing.end() && is_old(*sampled))
       known = find(space, *sampled, named_only);
     if (!known) return why;
@@ -213,8 +213,8 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
     return find(space, key, named_only) || holdings_.holds(key, space.seed) ||
            (!named_only && holdings_.is_away(key));
   });
-  // Old evictions are remembered only for sampled blocks, so interpolate between them. For example,
-  // if block 40 was once stored and block 72 was not, assume that the stored prefix ended at 56.
+  // Estimate how much more of the prompt was evicted long ago. Only sampled blocks are remembered
+  // for that long, so interpolate between them.
   for (const auto exact = end; end != missing.end();) {
     const auto next = std::find_if(end, missing.end(), is_remembered_long);
     if (next == missing.end() || !is_old(*next)) {

@@ -1,6 +1,5 @@
-// HitStats counts the results of prefix matches at a node or master. For each namespace it keeps
-// the hits by tier, the misses by cause, and the hits that clients then failed to read. It also
-// feeds each match to the hit-ratio curve and the trace recorder.
+// This class counts each namespace's cache hits, misses and failed reads at a node or master. It
+// passes every prefix lookup on to Curve and Recorder.
 //
 // Methods are thread-safe unless noted. The class reads no clock: callers pass `now`.
 #pragma once
@@ -65,15 +64,14 @@ class HitStats {
   Nanos period(Nanos now) const { return now - eviction_records_.start(); }
   // Explains why the first key in `missing` is not in the store.
   //
-  // Some lost blocks are recorded without a namespace, for example after a node fails. If
-  // `named_only` is true, those records are ignored.
+  // Set `named_only` to ignore the eviction records whose namespace is unknown.
   wire::Explained explain(const Space& space, Keys missing, bool named_only, Nanos now) const;
-  // Remembers why a block left the store, when the block's namespace is unknown.
+  // Records why a block left the store. Use this method if the block's namespace is unknown.
   void add_unnamed(const BlockKey& key, Cause cause, Nanos now);
   bool lost_node_lately(Nanos now) const;
 
-  // Returns the statistics of the tenant's namespaces, or of all if `tenant` is empty. The busiest
-  // come first, and the list is truncated to fit one message.
+  // Returns the statistics of a tenant's namespaces, busiest first. An empty `tenant` selects all
+  // tenants. The list is truncated to fit one message.
   std::vector<wire::SpaceHitStats> spaces(Nanos now, const std::string& tenant = {}) const;
   // Returns, for each namespace, how many blocks its prefix lookups requested and found. Namespaces
   // without lookups are left out.

@@ -1,5 +1,5 @@
-// Holdings is the read-only interface through which the hit statistics see the blocks of a node or
-// a cluster. Implementations must be thread-safe.
+// This read-only interface tells HitStats which blocks a node or a cluster holds. Implementations
+// must be thread-safe.
 #pragma once
 
 #include <span>

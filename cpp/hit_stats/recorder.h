@@ -15,7 +15,7 @@ namespace kvstore {
 
 class Recorder {
  public:
-  // A Recording runs until its last shared_ptr is dropped. The Recorder's mutex guards its fields.
+  // A Recording runs until its last shared_ptr is dropped. Recorder::mutex_ guards this struct.
   struct Recording {
     wire::Recorded recorded;
     size_t num_names = 0;
@@ -60,7 +60,7 @@ class Recorder {
 
  private:
   static constexpr size_t kRecordingsMax = 4;
-  // A lookup's timestamp and namespace count as this many keys towards the buffer's size limit.
+  // Each recorded lookup has a fixed memory overhead, which is counted as this many extra keys.
   static constexpr size_t kNamesBeside = 6;
   std::atomic<bool> any_{false};
   std::mutex mutex_;

@@ -1,4 +1,4 @@
-// Calls passes requests from the C++ server to the master's Python code, and the answers back.
+// This class lets the C++ server call the master's Python code:
 //   1. A server thread queues a request with ask(), which makes event_fd() readable.
 //   2. Python fetches the request with take(), and calls answer().
 //   3. The server thread polls answered().
@@ -22,8 +22,8 @@ class Calls {
  public:
   // A Value is a request or its answer. For an admin call, both are JSON strings.
   //
-  // For a call that clears a namespace, both values are namespace versions. The request is the
-  // lowest acceptable version. The answer is the new version, or 0 on failure.
+  // A request to clear a namespace holds the minimum for the namespace's new version. The answer
+  // holds the new version, or 0 on failure.
   using Value = std::variant<std::string, uint32_t>;
   struct Call {
     uint64_t name = 0;

@@ -26,8 +26,8 @@ class ClientComplaints {
     failed_lately_ += said.failed_removals;
     failed_ += said.failed_removals;
   }
-  // Drops the clients' reports that a node is unreachable. Call this when the master loses contact
-  // with the node too, which shows that the clients' network is not at fault.
+  // Call this when the master loses contact with a node. The fault is then not in the clients'
+  // network, so their complaints that the node is unreachable are dropped.
   void on_silence(uint64_t epoch) {
     const std::lock_guard lock(mutex_);
     unreachable_.erase(epoch);
@@ -37,7 +37,7 @@ class ClientComplaints {
     return {lasting(unreachable_, timing.master.unreachable_after, now), lasting(blocking_, 0, now),
             now < failing_until_ ? failed_lately_ : 0};
   }
-  // Returns how many failed block removals clients have reported since the master started.
+  // Returns the total number of failed removals that clients have reported to this master.
   uint64_t failed_removals() const {
     const std::lock_guard lock(mutex_);
     return failed_;

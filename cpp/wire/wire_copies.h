@@ -28,7 +28,7 @@ inline constexpr uint8_t kCopyReasons = 4;
 inline constexpr std::array<const char*, kCopyReasons> kCopyReasonNames{"repair", "drain", "hot",
                                                                         "request"};
 
-// Route says how a peer must interpret a node's advertised address.
+// This enum tells other nodes how to reach a node.
 enum class Route : uint8_t {
   kDirect,
   // The node runs on the master's host. Peers connect to the node's port at the master's address.
@@ -75,11 +75,12 @@ struct UsedBlock {
   bool was_put = false;
   void fields(auto& c) { c(block)(depth)(was_put); }
 };
-// HotBlock reports a block that other hosts read often.
+// A HotBlock is a block that other hosts read often.
 struct HotBlock {
   BlockKey key;
   uint64_t bytes = 0;
-  // `reader` is the host whose reads made the block hot. Zero stands for all remote hosts combined.
+  // `reader` identifies the host that reads this block often. It is zero if the block is hot
+  // because of the total reads from all remote hosts.
   uint64_t reader = 0;
   void fields(auto& c) { c(key)(bytes)(reader); }
 };
@@ -89,7 +90,8 @@ struct OrderDone {
   // If true, the node could not copy all the requested blocks, and a retry may help.
   bool failed = false;
   void fields(auto& c) { c(order)(copied)(failed); }
-  // If the copy failed partway, these blocks did arrive and need no retry (since wire version 4).
+  // After a partial failure, `arrived` lists the blocks that were copied successfully (since wire
+  // version 4).
   std::vector<BlockKey> arrived{};
 };
 struct CopyDelta {
@@ -97,8 +99,7 @@ struct CopyDelta {
   // draining.
   uint32_t drain = 0;
   uint64_t hot_room_bytes = 0;
-  // The master asks a node to scan for blocks that may need another replica. The node echoes that
-  // request's id in `scan` when it sends the results.
+  // If the master has asked this node to list its blocks, `scan` is the id of that request.
   uint64_t scan = 0;
   std::vector<ReplicaCandidate> candidates;
   bool scan_ends = false;
@@ -109,7 +110,7 @@ struct CopyDelta {
     c.list(hot, kCandidatesMax, 48).list(done, kOrdersMax, 13);
   }
   std::vector<UsedBlock> used{};
-  // If true, the node's log of block accesses overflowed, so the `used` list is incomplete.
+  // If true, this report is missing some block accesses, because the node's access log overflowed.
   bool uses_lost = false;
   // If true, draining the node moves its blocks on SSD as well as those in DRAM.
   bool drains_all = false;
@@ -130,8 +131,8 @@ struct Order {
   // `epoch` is the random id that the source node picked at startup.
   uint64_t epoch = 0;
   std::vector<BlockKey> keys;
-  // `paths` lists the source node's addresses, if it has several. The enclosing message serializes
-  // this field, in Reported::fields3().
+  // `paths` lists the source node's addresses, if it has several. The list is serialized by
+  // Reported::fields3().
   std::vector<std::string> paths{};
   void fields(auto& c) {
     c(id)(reason, kCopyReasons)(source, 1024)(route, kRoutes)(epoch).list(keys);
@@ -149,14 +150,14 @@ struct DrainProgress {
     c(stage, static_cast<uint8_t>(DrainStage::kFailed) + 1)(moved)(left)(only_here);
   }
 };
-// DryRun counts the blocks that the cluster would lose without a node (since wire version 4).
+// This struct counts the blocks that would be lost if a node left (since wire version 4).
 struct DryRun {
   // `number` is the id of the dry run, or zero if the results are not ready yet.
   uint32_t number = 0;
   uint64_t blocks = 0;  // The node holds this many blocks.
   uint64_t only_here = 0, only_here_bytes = 0;
-  // `young` counts the blocks that are worth moving off a draining node. Old blocks are not worth
-  // moving, because the other nodes would evict them.
+  // `young` counts the recently used blocks that a drain must move. Older blocks are left behind,
+  // because other nodes would only evict them.
   uint64_t young = 0;
   // This field counts the blocks that would survive without this node, but with too few replicas.
   uint64_t under_replicated_blocks = 0;
@@ -168,28 +169,27 @@ struct CopyInstructions {
   // The master can ask a node to list the blocks that may need another replica. `scan` is the id of
   // that request, or zero if there is none.
   uint64_t scan = 0;
-  // A node sends its block list in batches. If this flag is set, a batch is limited only by block
-  // count, not by bytes. The master always sets it for a scan.
+  // If true, the node limits each batch of scan results by block count, not by bytes. The master
+  // sets this flag for every scan.
   bool counts = false;
   bool wants_candidates = false;
-  // A node gets replication work only in the replies to its reports. While replication is under
-  // way, the master sets `busy` to make even idle nodes report often.
+  // If true, replication is under way. The node should then poll the master often for blocks to
+  // copy, even if it has nothing to report.
   bool busy = false;
   std::vector<Order> orders;
-  // `drain.left` counts the node's under-replicated blocks. The other fields of `drain` are set
-  // only while the node is draining.
+  // This field shows the progress of a drain. If the node is not draining, only `drain.left` is
+  // set, and it counts the node's under-replicated blocks.
   DrainProgress drain;
   void fields(auto& c) {
     c(scan)(counts)(wants_candidates)(busy).list(orders, kOrdersMax, 26)(drain);
   }
-  // If true, the node must list all its blocks, so that the master can count how many would be lost
-  // without the node.
+  // If true, the node must list all its blocks. The master needs them for a dry run of a drain.
   bool scans_all = false;
-  // A draining node lists its blocks to the master in batches. `elsewhere` has one entry per block
-  // of the last batch: 1 if another healthy node holds the block, or else 0.
+  // This list tells a draining node which of its blocks have a replica on another healthy node. It
+  // has one flag for each block that the node has just reported.
   std::vector<uint8_t> elsewhere{};
-  // Clients have accessed these blocks on other nodes. This node marks its own replicas as recently
-  // used too.
+  // Clients have used these blocks on other nodes, so this node should mark its replicas as
+  // recently used.
   std::vector<UsedBlock> used{};
   // A full node evicts blocks after they have been idle for some time. `eviction_age_min` is the
   // shortest such time among all nodes.
@@ -204,7 +204,8 @@ struct CopyInstructions {
 
 // ---- between two nodes --------------------------------------------------------------------------
 
-// Pull fetches blocks from another node, without updating their last-access times or hit counts.
+// A node sends a `Pull` request to copy blocks from another node. The copy does not count as an
+// access or a cache hit.
 struct Pull {
   static constexpr Type kType = Type::kPull;
   std::vector<BlockKey> keys;
@@ -230,8 +231,8 @@ struct CopiedBlock {
   uint16_t depth = 0;  // `depth` is the block's position in the prompt that last used it.
   uint8_t replicas = 1;
   bool kept = false;
-  // A block may be removed and then put again. `put_again` is the time since that put, or zero if
-  // there was none. Without it, the destination node would reject the block as removed.
+  // If this block was removed and then put again, `put_again` is the time since that put (otherwise
+  // zero). It proves to the receiving node that the block is newer than the removal.
   Nanos put_again = 0;
   Label label{};
   void fields(auto& c) {
@@ -242,7 +243,8 @@ struct CopiedBlock {
 // `Pulled` is the reply to a `Pull` request. Its payload is the concatenated bytes of the blocks.
 struct Pulled {
   static constexpr Type kType = Type::kPulled;
-  // This reply covers only the first `keys` requested blocks, because a reply's size is limited.
+  // `keys` is the number of keys answered, counted from the start of the request. The rest did not
+  // fit in this reply.
   uint32_t keys = 0;
   std::vector<CopiedBlock> blocks;
   // A node limits the rate at which others copy its blocks. `pause` is how long the requester must
@@ -277,8 +279,8 @@ struct Draining {
   void fields4(auto& c) { c(dry_run); }
 };
 
-// A `Replicate` request asks the master to copy blocks to `node`. If no node is named, the master
-// brings each block up to `replicas` copies.
+// A `Replicate` request asks the master for more replicas of some blocks. It gives either a
+// destination node or the desired number of replicas.
 struct Replicate {
   static constexpr Type kType = Type::kReplicate;
   std::vector<BlockKey> keys;

@@ -16,11 +16,11 @@ inline constexpr uint32_t kHintsMax = 1 << 18;
 inline constexpr uint32_t kPromptKeysMax = 1 << 17;
 inline constexpr uint32_t kPromptTenantBytesMax = 256;
 
-// A Prompt holds the keys of one prefix match, starting at the prompt's first block.
+// A Prompt lists the block keys of one prompt, in order.
 struct Prompt {
   std::vector<BlockKey> keys;
-  // If true, the prompt's last block is already cached. Only masters older than wire version 4
-  // read this flag.
+  // If true, the whole prompt seems to be cached (only its last block is checked). Since wire
+  // version 4, masters ignore this flag.
   bool whole = false;
   void fields(auto& c) { c.list(keys)(whole); }
   uint32_t skip = 0;  // `skip` is the number of leading blocks that the client already has.
@@ -34,8 +34,8 @@ struct Prompt {
 
 struct EvictionHint {
   BlockKey key;
-  // If true, the node keeps the block until a later hint says otherwise. If false, the node evicts
-  // this block before others.
+  // If true, the node should keep this block. If false, it should evict this block before others. A
+  // later hint overrides this one.
   bool retain = false;
   void fields(auto& c) { c(key)(retain); }
 };

@@ -18,7 +18,7 @@ inline constexpr uint32_t kSamplesMax = 1 << 17;
 // When recording a trace of lookups, the server buffers at most this many block ids.
 inline constexpr uint32_t kRecordedNamesMax = 1 << 20;
 inline constexpr uint32_t kCountedKeysMax = 2 * kBatchBlocksMax;
-// Clients report the nodes that they have trouble with. Each such list has at most this many nodes.
+// A report of unreachable or failing nodes has at most this many nodes in each list.
 inline constexpr uint32_t kComplaintsMax = 4096;
 
 // An `Explain` request asks why a prompt's first missing block is not cached.
@@ -28,38 +28,38 @@ struct Explain {
   // prefix, so keys[0] is the first missing block.
   std::vector<BlockKey> keys;
   uint16_t ranks = 1;
-  // If true, the master sent the client to a node for keys[0], but the block was not there.
+  // If true, the master said that a node held keys[0], but that node denied having it.
   bool denied = false;
   void fields(auto& c) { c.list(keys)(ranks)(denied); }
 };
 struct Explained {
   static constexpr Type kType = Type::kExplained;
-  // The cached prefix has `blocks` blocks, of which `on_disk` are on the SSD tier.
+  // `blocks` is the length of the cached prefix. `on_disk` is how many of its blocks are on SSD.
   uint32_t blocks = 0, on_disk = 0;
   Cause cause = Cause::kNotStored;  // `cause` says why the first missing block is not cached.
-  // `departed` estimates how many of the missing blocks were lost, for example by eviction or a
-  // refused put. The others were never put.
+  // `departed` estimates how many of the missing blocks were sent to the store earlier. For
+  // example, the store may have evicted or refused them.
   uint32_t departed = 0;
   // The event that caused the miss, such as an eviction, happened this many nanoseconds ago. The
   // value is -1 if the time is unknown.
   int64_t ago = -1;
   // `remembers` is how far back the store's history of evictions goes, in nanoseconds.
   int64_t remembers = 0;
-  // If true, a node is down or was lost recently, which may explain the miss. Tenants get no more
-  // detail, because they must not learn which blocks a node held.
+  // If true, some node is down or was lost recently, which may explain the miss. This hint is
+  // deliberately vague, because a tenant must not learn which blocks a node held.
   bool node_away = false;
   void fields(auto& c) {
     c(blocks)(on_disk)(cause, kNumCauses)(departed)(ago)(remembers)(node_away);
   }
 };
 
-// UnreadBlocks counts, by cause, the blocks that a match found but the client could not read.
+// This array counts the cache hits that a client failed to read. It has one entry per cause.
 using UnreadBlocks = std::array<uint64_t, kNumUnread>;
 
 // This struct reports one client lookup for the hit statistics.
 struct Looked {
   std::vector<BlockKey> keys;
-  uint32_t hits = 0;  // The first `hits` keys were found.
+  uint32_t hits = 0;  // `hits` is the number of leading keys that were found.
   // If true, the keys are consecutive blocks of one prompt. If false, the statistics treat each key
   // as a separate lookup.
   bool chain = true;
@@ -79,7 +79,7 @@ struct PromptTokens {
   }
   bool operator==(const PromptTokens&) const = default;
 };
-// Complaints lists the nodes that clients have had trouble with. Each node is identified by its
+// This struct lists the nodes that clients have had trouble with. Each node is identified by its
 // epoch, the random id that it picks at startup.
 struct Complaints {
   std::vector<uint64_t> unreachable;
@@ -109,8 +109,8 @@ struct ClientCounters {
   // `unread` counts the blocks that a lookup found but that the client then failed to read.
   UnreadBlocks unread{};
   uint32_t block_tokens = 0;
-  // The adaptive eviction policy learns about prompts from prefix lookups. A client that makes no
-  // such lookups reports its prompts here instead.
+  // A client that makes no prefix lookups reports its prompts here, so that the adaptive eviction
+  // policy can learn from them.
   std::vector<Prompt> prompts{};
   void fields(auto& c) {
     c.list(lookups, kCountedKeysMax, 10);
@@ -138,13 +138,13 @@ using CountersAdded = Bare<Type::kCountersAdded>;
 struct RecentHitStats {
   int64_t period = 0;
   PromptTokens prompt_tokens;
-  // `matched` is the number of blocks looked up, and `found` is the number of hits. A block that
-  // the client failed to read is not a hit.
+  // `matched` counts all blocks that were looked up, whether they hit or missed. `found` counts the
+  // hits, excluding failed reads.
   uint64_t matched = 0, found = 0;
   void fields(auto& c) { c(period)(prompt_tokens)(matched)(found); }
 };
 
-// SpaceHitStats counts the blocks that one namespace's prefix matches have found and missed.
+// This struct counts one namespace's cache hits and misses, in blocks.
 struct SpaceHitStats {
   std::string digest;
   Label label;
@@ -180,7 +180,7 @@ struct LiveCurve {
   // `points` holds the estimated hit ratio at several capacities. It is empty while the cache is
   // still cold.
   std::vector<CurvePoint> points;
-  // `held_blocks` is the store's current capacity, measured in blocks.
+  // `held_blocks` estimates how many blocks the store holds when it is full.
   uint64_t held_blocks = 0;
   // `blocks` is the number of blocks that clients looked up during the measurement window.
   uint64_t blocks = 0;
@@ -209,8 +209,8 @@ struct HitStatsReply {
   // with a tenant token.
   LiveCurve curve;
   void fields(auto& c) { c.list(spaces, kHitStatsSpacesMax, 124)(curve); }
-  // The statistics cover the last `period` nanoseconds. If the masters have different periods, the
-  // longest is reported.
+  // `period` is the time that the statistics cover, in nanoseconds. With several masters, it is the
+  // longest of their periods.
   int64_t period = 0;
   void fields4(auto& c) {
     c(period);
@@ -226,18 +226,18 @@ struct HitStatsReply {
 // SampledMatch holds the sampled keys of one prefix match. Masters exchange these to estimate the
 // hit ratio at other capacities.
 struct SampledMatch {
-  // `time` is negative: the lookup happened -time nanoseconds before this message was sent.
+  // `time` is in nanoseconds, relative to when this message was sent. It is therefore negative.
   int64_t time = 0;
   uint64_t seed = 0;
-  // These fields count the block lookups and misses since the previous SampledMatch. They include
-  // the blocks that were not sampled.
+  // These fields count how many blocks were requested and missed since the previous sample. They
+  // count all blocks, whether sampled or not.
   uint64_t blocks = 0, missed = 0;
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(time)(seed)(blocks)(missed).list(keys); }
 };
 struct Samples {
-  // The masters estimate hit ratios from a sample of the keys. The sending master wants to sample
-  // one key in 2^shift. All masters use the lowest rate that any of them wants.
+  // The sending master proposes to sample one key in 2^shift. All masters adopt the largest
+  // proposed shift.
   uint8_t shift = 0;
   std::vector<SampledMatch> matches;
   void fields(auto& c) { c(shift).list(matches, kSamplesMax, 36); }
@@ -247,7 +247,7 @@ struct Samples {
 // fetches the trace's new entries.
 using Record = Bare<Type::kRecord>;
 struct RecordedMatch {
-  // `time` is negative: the lookup happened -time nanoseconds before this message was sent.
+  // `time` is in nanoseconds, relative to when this message was sent. It is therefore negative.
   int64_t time = 0;
   std::string digest;
   std::vector<uint64_t> names;

@@ -13,7 +13,8 @@
 
 namespace kvstore::wire {
 
-inline constexpr uint32_t kPartsMax = 1 << 22;  // A block has at most this many checksummed parts.
+// Each part of a block has its own checksum. A block has at most this many parts.
+inline constexpr uint32_t kPartsMax = 1 << 22;
 // A block may be scattered over at most this many byte ranges of a node's memory.
 inline constexpr uint32_t kExtentsMax = 1 << 20;
 // A node's reply to a `Usage` request has at most this many counters.
@@ -45,15 +46,15 @@ struct OfLease {
 using MakeView = OfLease<Type::kMakeView>;
 // A ticket lets a client share a read lease with another process.
 struct Ticket : OfLease<Type::kTicket> {
-  // `name` is the id for the new ticket. If it is zero, the node picks one.
+  // The client may choose the ticket's id, `name`. If the id is zero, the node picks one.
   Id name{};
   void fields2(auto& c) { c(name); }
 };
 using List = Bare<Type::kList>;
 using Usage = Bare<Type::kUsage>;
 using Audit = Bare<Type::kAudit>;
-// A `Leave` request releases the session's write reservations and read leases. Leases that back
-// zero-copy views stay open.
+// A `Leave` request releases the session's write reservations and read leases. It does not release
+// zero-copy views.
 using Leave = Bare<Type::kLeave>;
 using Left = Bare<Type::kLeft>;
 
@@ -86,14 +87,14 @@ struct Held {
   void fields(auto& c) { c.list(held, kBatchBlocksMax); }
 };
 
-// A `Watch` request asks which tier holds each key, and which blocks have changed tier since the
-// previous request. It covers only blocks on the client's own host (since wire version 3).
+// A client sends `Watch` requests to track which blocks are in DRAM or on SSD on its own host
+// (since wire version 3).
 struct Watch {
   static constexpr Type kType = Type::kWatch;
   std::vector<BlockKey> keys;
   uint64_t host = 0;
-  // The node numbers its replies to `Watch` requests. `seen` is the last number that the client
-  // received, which lets the node detect a lost reply.
+  // `seen` is the sequence number of the last `Watched` reply that the client received. The node
+  // uses it to detect a lost reply.
   uint64_t seen = 0;
   void fields(auto& c) { c.list(keys)(host)(seen); }
 };
@@ -135,14 +136,14 @@ struct Reserve {
   // If true, the client is a prefill engine, and its blocks should be kept until a decode engine
   // reads them.
   bool hands_over = false;
-  // If true, the node evicts this session's blocks by plain LRU. Hybrid models need this, because
-  // the adaptive policy might evict one KV cache group and make the others useless.
+  // If true, the node evicts this session's blocks by plain LRU. A hybrid model needs all its KV
+  // cache groups for a hit, and the adaptive policy might keep only some of them.
   bool by_lru = false;
   void fields3(auto& c) { c(hands_over)(by_lru); }
-  // The client need not resend a long prefix that the node already knows. `omitted` is the number
-  // of keys left out, and `after` is the id of that prefix.
+  // The client may leave out the keys of a long prefix that the node already knows. `omitted` is
+  // the number of keys left out.
   uint32_t omitted = 0;
-  uint64_t after = 0;
+  uint64_t after = 0;  // This id tells the node which prefix was left out of `keys`.
   void fields4(auto& c) { c(omitted)(after); }
 };
 struct Put : Reserve {
@@ -153,8 +154,7 @@ struct ReserveMore {
   Id attempt;
   bool chain = true;
   int64_t wait_ns = 0;
-  // Evicted blocks are normally written to the SSD. If this flag is set and the SSD falls behind,
-  // the node may discard them instead.
+  // If true, the node may evict blocks without writing them to the SSD when the SSD is too busy.
   bool unwritten = false;
   void fields(auto& c) { c(attempt)(chain)(wait_ns)(unwritten); }
 };
@@ -184,14 +184,14 @@ struct Granted {
   }
 };
 
-// A `Write` request sends the data of reserved blocks. Its payload concatenates the byte range
-// [first, first + bytes) of each block listed in `items`.
+// A `Write` request sends the data of a put, after space has been reserved. It carries the same
+// byte range of every block in `items`.
 struct Write {
   static constexpr Type kType = Type::kWrite;
   Id attempt;
   std::vector<uint32_t> items;
   uint64_t first = 0;
-  // The payload holds at most this many bytes of each block.
+  // The request carries at most this many bytes of each block, starting at offset `first`.
   uint64_t bytes = 0;
   void fields(auto& c) { c(attempt).list(items, kBatchBlocksMax)(first)(bytes); }
   // If true, the client sent the data without waiting for the reply to its Reserve. The node
@@ -223,15 +223,15 @@ struct Nic {
   void fields(auto& c) { c(name, 64)(address)(key); }
 };
 struct PieceKeys {
-  // `keys` holds one NIC's RDMA remote keys, one per memory region. It is empty if memory
-  // registration failed on that NIC.
+  // This list has one RDMA remote key for each memory region. It is empty if the node could not
+  // register its memory with this NIC.
   std::vector<std::string> keys;
   void fields(auto& c) { c.list(keys, kPiecesMax, 4); }
 };
 struct Reached {
   static constexpr Type kType = Type::kReached;
   std::string address;
-  uint64_t blocks = 0;  // The pool starts at this address in the node's memory.
+  uint64_t blocks = 0;  // This field is the base address of the memory that holds the blocks.
   std::string key;
   std::string why;  // If the node refuses to use UCX, `why` gives the reason.
   void fields(auto& c) { c(address)(blocks)(key)(why); }
@@ -239,11 +239,10 @@ struct Reached {
   // the client uses `address` and `key` instead.
   std::vector<Nic> nics{};
   void fields3(auto& c) { c.list(nics, kNicsMax, 12); }
-  // Since wire version 4, the pool is registered for RDMA as several memory regions of
-  // `piece_bytes` each.
+  // The node registers its memory for RDMA in pieces of this size.
   uint64_t piece_bytes = 0;
-  // `pieces` holds each NIC's RDMA remote keys, and supersedes `key`. If it is empty, the node is
-  // still registering its memory, and the client must retry.
+  // This list holds each NIC's RDMA remote keys, and replaces the older field `key`. An empty list
+  // tells the client to retry, because the node is still registering its memory.
   std::vector<PieceKeys> pieces{};
   void fields4(auto& c) { c(piece_bytes).list(pieces, kNicsMax, 4); }
 };
@@ -264,8 +263,8 @@ struct Fetch : Write {
   std::string address{};  // `address` is the client's UCX worker address.
   void fields3(auto& c) { c(nic)(address); }
 };
-// The node replies with `Fetched` after reading a put's data from the client's memory. The reply
-// includes the data's checksums, because the client cannot compute them for data in GPU memory.
+// `Fetched` is the node's reply to `Fetch`. The node returns the checksums of the data, because the
+// client cannot compute checksums in GPU memory.
 struct Fetched {
   static constexpr Type kType = Type::kFetched;
   Status status = Status::kOk;
@@ -279,8 +278,7 @@ struct Commit {
   static constexpr Type kType = Type::kCommit;
   Id attempt;
   uint32_t end = 0;
-  // A client can commit the first blocks of a put and abort the rest. `otherwise` is the status to
-  // report for the aborted blocks.
+  // Any blocks that the client does not commit are aborted with this status.
   Status otherwise = Status::kCancelled;
   // `parts` holds each block's checksums. An entry is empty if no space was reserved for that
   // block.
@@ -293,8 +291,8 @@ struct PutDone {
   std::vector<Status> statuses;
   bool parent_held = false;
   bool stale = false;
-  // `visible` is false if the master did not acknowledge the new blocks in time. Other clients may
-  // then not find them yet.
+  // If false, other clients may not see the new blocks yet, because the master has not acknowledged
+  // them in time.
   bool visible = true;
   uint32_t namespace_version = 0;
   std::string message;
@@ -312,8 +310,8 @@ struct Lookup {
   std::vector<BlockKey> keys;
   uint32_t skip = 0;
   bool run = true;
-  // If true, the lookup also requests zero-copy views of the blocks, which saves a round trip. The
-  // node may decline.
+  // If true, the client wants zero-copy views of the blocks. Asking here saves a separate
+  // `MakeView` request. The node may decline.
   bool view = false;
   Nanos wait_ns = 0;  // `wait_ns` is how long the node may wait for blocks to load from SSD.
   void fields(auto& c) { c.list(keys)(skip)(run)(view)(wait_ns); }
@@ -325,8 +323,8 @@ struct Lookup {
   // reads them.
   bool hands_over = false;
   void fields3(auto& c) { c(hands_over); }
-  // A batch of several blocks may load at most this many bytes from SSD (0 means no limit). If the
-  // batch needs more, the node loads nothing, and the client must split it.
+  // This field limits how many bytes one request may load from SSD (0 means no limit). The client
+  // must split a request that needs more. A single block is always allowed.
   uint64_t ssd_bytes_max = 0;
   void fields5(auto& c) { c(ssd_bytes_max); }
 };
@@ -362,12 +360,11 @@ struct Leased {
   void fields5(auto& c) { c.list(deferred, kBatchBlocksMax); }
 };
 
-// Get combines lookup, read and release in one message. `room` is the size of the caller's buffer
-// for each block.
+// A `Get` request looks up, reads and releases blocks in one round trip.
 struct Get {
   static constexpr Type kType = Type::kGet;
   std::vector<BlockKey> keys;
-  std::vector<uint64_t> room;
+  std::vector<uint64_t> room;  // room[i] is the size of the client's buffer for block i.
   Nanos wait_ns = 0;  // `wait_ns` is how long the node may wait for blocks to load from SSD.
   void fields(auto& c) { c.list(keys).list(room, kBatchBlocksMax)(wait_ns); }
   // In a cluster, `reader` identifies the client's host, so that the node can count reads per host.
@@ -393,7 +390,7 @@ struct Read {
   uint64_t first = 0;
   uint64_t bytes = 0;
   void fields(auto& c) { c(lease)(first_item).list(room, kBatchBlocksMax)(first)(bytes); }
-  bool confirms = false;  // If true, the client will acknowledge the data with a Ping, as in Get.
+  bool confirms = false;  // If true, the client will send a `Ping` once it has received the data.
   void fields3(auto& c) { c(confirms); }
 };
 struct SentBlock {
@@ -401,8 +398,7 @@ struct SentBlock {
   // `length` is the size of the whole block, even if the client reads only some of its bytes.
   uint64_t length = 0;
   uint64_t part_bytes = 0;
-  // A block is divided into parts, each with its own checksum. This list has the checksums of the
-  // parts in this reply.
+  // This list has one checksum for each part of the block that is sent.
   Checksums parts;
   void fields(auto& c) {
     c(status);
@@ -416,10 +412,9 @@ struct SentBlock {
 struct Blocks {
   static constexpr Type kType = Type::kBlocks;
   std::vector<SentBlock> blocks;
-  // If true, one of the client's buffers is too small, and no data is sent. `too_small` is that
-  // buffer's index.
+  // If true, the node sent no data, because one of the client's buffers is too small.
   bool any_too_small = false;
-  uint32_t too_small = 0;
+  uint32_t too_small = 0;  // This field is the index of the buffer that is too small.
   void fields(auto& c) { c.list(blocks, kBatchBlocksMax, 1)(any_too_small)(too_small); }
 };
 
@@ -444,7 +439,7 @@ struct TicketIs {
   Id ticket;
   void fields(auto& c) { c(ticket); }
 };
-// Verify asks the node to check the leased blocks [first, end) against their checksums.
+// A `Verify` request asks the node to check the leased blocks [first, end) against their checksums.
 struct Verify {
   static constexpr Type kType = Type::kVerify;
   uint64_t lease = 0;
@@ -474,15 +469,16 @@ struct Apply {
   uint8_t operation = 0;
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(operation).list(keys); }
-  // When the node marks blocks as recently used, it raises their replication factor to `replicas`.
+  // Each block should have at least this many replicas. The node applies this setting when it marks
+  // a block as recently used.
   uint8_t replicas = 1;
   void fields2(auto& c) { c(replicas); }
   // If true, the client is a prefill engine. The node should keep the blocks until a decode engine
   // reads them.
   bool hands_over = false;
   void fields3(auto& c) { c(hands_over); }
-  // `wait_ns` is how long the request may wait for the SSD. For pins and prefetches, the node
-  // raises it to at least Node::ssd_wait().
+  // `wait_ns` is how long the request may wait for the SSD. Pins and prefetches always get at least
+  // the node's default timeout.
   Nanos wait_ns = 0;
   void fields4(auto& c) { c(wait_ns); }
   // `ttl_ns` makes a pin expire after that time. If `soft` is also set, the node may release the
@@ -497,30 +493,29 @@ struct Apply {
 struct Applied {
   static constexpr Type kType = Type::kApplied;
   uint32_t count = 0;
-  // If false, a remove or unpin could be undone. This happens when the node cannot write its SSD
-  // journal, or is still restoring its pins after a restart.
+  // If false, a removed block or pin may come back. Either the node could not write its SSD
+  // journal, or it is still restoring pins after a restart.
   bool lasts = true;
   void fields(auto& c) { c(count)(lasts); }
-  // These flags describe the outcome for one key. kDone means that the block was removed, pinned or
-  // unpinned as requested. kWasKept means that the block had a persistent pin.
+  // kDone is set for a block if the operation succeeded. kWasKept is set if the block had a
+  // persistent pin (a "kept" block).
   static constexpr uint8_t kDone = 1, kWasKept = 2;
-  // `results` holds the outcome for each key. It is sent for removes, unpins and (since wire
-  // version 5) non-persistent pins.
+  // `results` holds the outcome for each key when blocks are removed or unpinned. Since wire
+  // version 5, it is sent for non-persistent pins as well.
   std::vector<uint8_t> results{};
-  // `member_records` is a hash of the master's node list. When a client removes blocks, it uses the
-  // hash to check that its own node list is current.
+  // This field is a hash of the master's list of nodes. It lets the client check that a remove
+  // request was sent to every node.
   uint64_t member_records = 0;
   void fields4(auto& c) { c.list(results, kBatchBlocksMax)(member_records); }
 };
 // A `Clear` request invalidates all blocks of a namespace by raising the namespace's version.
 struct Clear {
   static constexpr Type kType = Type::kClear;
-  // The node raises the namespace's version to at least `to`. Zero means the current version plus
-  // one.
+  // The namespace's new version will be at least this value. Zero asks for the next version.
   uint32_t to = 0;
   void fields(auto& c) { c(to); }
-  // If true, the request does not clear the namespace. It raises the counter that nodes use to
-  // detect missed overwrites (values/upsert_counter.h).
+  // If true, the node raises the namespace's upsert counter instead of clearing the namespace (see
+  // values/upsert_counter.h).
   bool of_counter = false;
   void fields3(auto& c) { c(of_counter); }
 };

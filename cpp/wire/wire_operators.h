@@ -26,7 +26,7 @@ struct Revocation {
   void fields(auto& c) { c(tenant)(generation); }
 };
 
-// MatchCount counts the blocks that prefix matches have requested and found in one namespace.
+// This struct counts how many blocks were looked up in one namespace, and how many were found.
 struct MatchCount {
   std::string digest;
   uint64_t requested = 0, hits = 0;
@@ -34,8 +34,8 @@ struct MatchCount {
 };
 // MasterMatches holds the hit statistics that one master has collected since it started.
 struct MasterMatches {
-  // `master` identifies the master that collected these statistics. Each master picks a random id
-  // at startup. Zero means that there are no statistics.
+  // `master` is the random id that the master picked at startup. It is zero if this struct holds no
+  // statistics.
   uint64_t master = 0;
   std::vector<MatchCount> counts;
   // `slow` lists the ids (epochs) of the nodes that clients have reported as slow.
@@ -79,7 +79,7 @@ struct ListedSession {
 using Sessions = Bare<Type::kSessions>;
 struct SessionsAre {
   static constexpr Type kType = Type::kSessionsAre;
-  std::vector<ListedSession> sessions;  // The requesting session is not listed.
+  std::vector<ListedSession> sessions;  // The list leaves out the caller's own session.
   bool all = true;
   void fields(auto& c) { c.list(sessions, kSessionsMax, 40)(all); }
 };

@@ -7,8 +7,8 @@
 namespace kvstore::wire {
 
 inline constexpr uint8_t kNoPath = UINT8_MAX;
-// Each way to reach a node has a number. Numbers below kFirstNic are TCP addresses (indices into
-// Welcome::paths). RDMA NIC i has the number kFirstNic + i.
+// A node's network paths are numbered. Its TCP addresses (Welcome::paths) are numbered from 0, and
+// its RDMA NICs from kFirstNic.
 inline constexpr uint8_t kFirstNic = 128;
 inline constexpr uint32_t kKeptReplyBytesMax = 256 << 10;
 
@@ -18,12 +18,11 @@ inline std::string nic_path(const std::string& nic) { return nic.empty() ? "ucx"
 // path works.
 struct Ping {
   static constexpr Type kType = Type::kPing;
-  // `path` says which of the node's addresses or NICs this Ping is about (see kFirstNic). The
-  // client sets `failed` to report that this network path has stopped working.
+  // `path` identifies one of the node's TCP addresses or RDMA NICs (see kFirstNic).
   uint8_t path = kNoPath;
-  bool failed = false;
-  // The client has received this connection's replies up to request number `heard`. The node may
-  // now release the blocks that it sent in those replies.
+  bool failed = false;  // If true, the client has found that this network path no longer works.
+  // `heard` is the number of the last reply that the client received on this connection. It tells
+  // the node which blocks have arrived and can be released.
   uint64_t heard = 0;
   // These fields count the client's RDMA traffic since the last Ping. The node cannot count it,
   // because one-sided reads bypass its CPU.
@@ -44,15 +43,16 @@ struct Probed {
   void fields(auto& c) { c(padding, kProbeBytes); }
 };
 
-// Sever closes another connection of the session, so that delayed requests on it have no effect:
-//   1. A client sends Commit on connection A, whose path fails.
-//   2. The client sends Sever for A on connection B.
-//   3. The node closes A, and replies whether it served the Commit.
-// If A was the control connection, B replaces it.
+// A `Sever` request closes a stalled connection, so that delayed requests on it never run:
+//   1. A client sends a request on connection A, which stalls.
+//   2. The client sends `Sever` on connection B.
+//   3. The node closes A, and replies whether it ran the request.
 struct Sever {
   static constexpr Type kType = Type::kSever;
+  // This id names the connection to close. If that is the session's control connection, the current
+  // connection takes over the role.
   uint64_t connection = 0;
-  // On the failed connection, the client received the replies up to request number `heard`.
+  // `heard` is the number of the last reply that the client received before its connection stalled.
   uint64_t heard = 0;
   void fields(auto& c) { c(connection)(heard); }
 };
@@ -64,8 +64,8 @@ struct Severed {
   // UINT64_MAX means unknown.
   uint64_t served = UINT64_MAX;
   uint16_t reply_type = 0;  // `reply_type` is the message type of `reply`, or zero for no reply.
-  // A client cannot safely retry a request such as `Commit`. If the connection failed after such a
-  // request, the node resends the reply here.
+  // This field repeats the last reply of a failed connection, in case the client missed it. It is
+  // set only for requests that are unsafe to retry, such as `Commit`.
   std::string reply;
   void fields(auto& c) { c(served)(reply_type)(reply, kKeptReplyBytesMax); }
 };

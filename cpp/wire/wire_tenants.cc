@@ -43,8 +43,8 @@ std::string tenant_token(const std::string& cluster_token, const std::string& te
                          uint32_t generation) {
   static constexpr char kHex[] = "0123456789abcdef";
   std::string token = std::string(kTokenPrefix) + tenant + ":";
-  // The signed text ends in a colon for generation 0, and in a digit otherwise. This stops a
-  // crafted tenant name from producing another tenant's signature.
+  // Two tenants must never get the same `text`, or they would share a signature. A crafted tenant
+  // name cannot imitate the generation suffix, because a colon always follows the name.
   const std::string text = generation == 0 ? token : token + "\n" + std::to_string(generation);
   for (const uint8_t byte : hmac_sha256(cluster_token, text))
     token += {kHex[byte >> 4], kHex[byte & 15]};

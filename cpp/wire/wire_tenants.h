@@ -11,7 +11,8 @@ namespace kvstore::wire {
 
 inline constexpr uint32_t kTenantsMax = 1 << 16;  // At most this many tenants can have a quota.
 inline constexpr uint64_t kNoQuota = UINT64_MAX;
-// Admin tools have no namespace, so they send this placeholder in the handshake.
+// A client's handshake normally describes its namespace. Admin tools have no namespace, so they
+// send this fixed string instead.
 inline constexpr std::string_view kRecordOfTools = "look";
 
 // Derives a tenant's token from the cluster token. `generation` is the number of times that the
@@ -29,12 +30,13 @@ struct Label {
   void fields(auto& c) { c(tenant)(model); }
 };
 Label label_in(std::string_view record);
-// An engine publishes its settings in a dummy namespace (facts_spec() in kvstore/demand.py). If
-// `record` describes such a dummy, returns the id of the engine's real namespace, or else "".
+// An engine creates a dummy namespace to publish its settings (kvstore/demand.py). Given that
+// dummy's `record`, this function returns the id of the engine's real namespace. For any other
+// record it returns "".
 std::string described_in(std::string_view record);
 
-// Returns the id of the namespace that a client opens. If a tenant supplies the id, it is hashed
-// with the tenant's name, so that tenants cannot open each other's namespaces.
+// Returns the id of the namespace that a client opens. An id that a tenant supplies is hashed with
+// the tenant's name, so that tenants cannot open each other's namespaces.
 std::string digest_of(const Hello& hello);
 
 // `Use` counts the bytes of block data that a namespace or tenant stores. Every replica counts.
@@ -46,7 +48,7 @@ struct Use {
   void fields(auto& c) { c(dram)(ssd)(pinned); }
 };
 
-// A node reports each namespace's usage to the master in a NamespaceUsage.
+// This struct holds one namespace's usage on one node. The node sends it to the master.
 struct NamespaceUsage {
   std::string digest;
   Label label;
@@ -62,7 +64,7 @@ struct NamespaceUsage {
   void fields(auto& c) { c(digest, 32)(label)(use)(blocks)(read_bytes)(put_bytes); }
 };
 
-// The master sends each tenant's limits and current usage to the nodes in a Quota.
+// A Quota holds one tenant's limits and current usage. The master sends it to the nodes.
 struct Quota {
   std::string tenant;
   Use most{kNoQuota, kNoQuota, kNoQuota};
