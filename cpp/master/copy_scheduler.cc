@@ -65,16 +65,15 @@ void CopyScheduler::on_event(Member& member, Members::Event event) {
   MemberCopies& copies = member.copies;
   if (event == kSuspect || event == kRejoined || event == kGone) orders_.fail_all_to(member);
   if (event == kRejoined && std::exchange(copies.scan, {}).pass != Pass::kNone)
-    // The node was listing its blocks for the master, but reconnecting cancels that scan. Schedule
-    // a new one.
+    // The node reconnected in the middle of a scan of its blocks, so start the scan again.
     scan_soon(member, true);
   if (event == kBack) on_destination(member);
   if (!copies.restarts && (event == kLost || (event == kGone && !member.lost)))
     on_loss(!copies.drain.is_whole || copies.drain.progress.stage != wire::DrainStage::kDone);
 }
 
-// Schedules a scan for under-replicated blocks after a node has left or failed. If the node was
-// fully drained, pass `repairs` = false. The scan then only counts such blocks.
+// When a node leaves or fails, this function schedules a scan for under-replicated blocks. The scan
+// repairs them if `repairs` is true, and otherwise only counts them.
 void CopyScheduler::on_loss(bool repairs) {
   for (Away& away : away_) away.needs_repair |= repairs;
   for (const auto& [number, member] : members_.table()) {
@@ -83,8 +82,8 @@ void CopyScheduler::on_loss(bool repairs) {
   }
 }
 
-// Called when `member` becomes able to receive copies, for example after it joins. Blocks that lack
-// a replica may now fit there, so this schedules scans to find them.
+// This runs when a node becomes able to receive copies, for example after it joins. It schedules
+// scans for under-replicated blocks, which the node may have room for.
 void CopyScheduler::on_destination(Member& member) {
   for (Away& away : away_) away.needs_repair = true;
   for (const auto& [number, other] : members_.table()) {
@@ -92,22 +91,22 @@ void CopyScheduler::on_destination(Member& member) {
       if (other->copies.drain.progress.stage != wire::DrainStage::kRunning) drain_again(*other);
     } else if (other.get() == &member || other->copies.num_under_replicated > 0 ||
                other->node.version < 4) {
-      // Before wire version 4, nodes do not report block accesses. A scan is then the only way to
+      // Nodes older than wire version 4 are always scanned, because the master has no other way to
       // find their under-replicated blocks.
       scan_soon(*other, true);
     }
   }
 }
 
-// A warm restart loses no blocks, so it normally triggers no re-replication. Re-replicating anyway
-// would bring back replicas that were evicted on purpose.
+// A node keeps its blocks across a warm restart, so the master normally starts no repair. A
+// needless repair would recreate replicas that were evicted on purpose.
 void CopyScheduler::note_restart(Member& member, const wire::Restart& restart, uint64_t id,
                                  Nanos now) {
   MemberCopies& copies = member.copies;
   if (restart.away_for > 0) {
     if (std::exchange(copies.restarts, true)) return;
-    // While this node is down, too few nodes may remain to hold all replicas of a new block. In
-    // that case, plan a repair for when the node returns.
+    // In a small cluster, blocks that are stored during this restart may get too few replicas. They
+    // must be repaired when the node returns.
     const auto takes = [](const auto& row) { return row.second->is_destination(); };
     const bool few = std::ranges::count_if(members_.table(), takes) < kUsualReplicasMax;
     const bool repairs =
@@ -281,8 +280,8 @@ void CopyScheduler::take_accesses(Member& member, const wire::CopyDelta& delta,
     const wire::ReplicaCandidate& block = delta.used[i].block;
     for (Member* const other : all[i].holders) {
       std::vector<wire::UsedBlock>& unsent = other->copies.used_elsewhere;
-      // Do not forward puts, because the client has already sent the put to every replica. A node
-      // that saw the same put twice would wrongly treat the block as reused.
+      // Do not tell the other replicas about a put, because they received it from the client. They
+      // would mistake our message for a second use of the block.
       if (other != &member && !delta.used[i].was_put && unsent.size() < wire::kUsesMax)
         unsent.push_back(delta.used[i]);
     }
@@ -293,8 +292,8 @@ void CopyScheduler::take_accesses(Member& member, const wire::CopyDelta& delta,
                       was_lost ? CopyReason::kRepair : CopyReason::kRequest});
   }
   std::deque<UnderReplicatedBlock>& queue = copies.queue.blocks;
-  // Raise the queue's limit by the number of blocks that await repair. Otherwise a large repair
-  // would leave no room for recently used blocks.
+  // A large repair must not crowd recently used blocks out of the queue. The queue's limit
+  // therefore grows with the number of blocks to repair.
   if (queue.size() < kQueuedKeysMax + copies.num_under_replicated) {
     queue.insert(queue.begin(), wanted.begin(), wanted.end());
   } else if (!member.drains()) {
@@ -304,13 +303,13 @@ void CopyScheduler::take_accesses(Member& member, const wire::CopyDelta& delta,
 
 // ---- under-replicated blocks --------------------------------------------------------------------
 
-// Returns true if `member` should send this block to another node, because the block has too few
-// replicas. Also updates the count of under-replicated blocks.
+// Counts the block if it is under-replicated. Returns true if `member` should copy the block to
+// another node.
 bool CopyScheduler::count_under_replicated(Member& member, const UnderReplicatedBlock& block,
                                            const Replicas& replicas) {
   if (replicas.count >= block.replicas || !replicas.has(member)) return false;
   if (block.reason == CopyReason::kDrain) return true;
-  // A draining node copies its blocks elsewhere anyway, so leave this block to that node.
+  // If a draining node holds this block, let that node make the copy.
   if (std::ranges::any_of(replicas.holders, is_drain_running)) return false;
   if (under_replicated_.try_emplace(block.key.bytes, member.node.number, block.replicas).second)
     ++member.copies.num_under_replicated;
@@ -335,8 +334,8 @@ void CopyScheduler::recheck(std::span<const BlockKey> keys) {
     counted.owner = (*next)->node.number;
     ++(*next)->copies.num_under_replicated;
     if (*next != owner && !(*next)->drains())
-      // The block must now be copied from a different node. Scanning that node adds the block to
-      // its copy queue.
+      // Another node is now responsible for copying this block. Schedule a scan of that node, which
+      // will find the block and queue it.
       scan_soon(**next, true);
   }
 }
@@ -360,8 +359,8 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
   const auto reaches = [&](const Member& other) {
     return source.state.route != wire::Route::kOwnHost || other.host == source.host;
   };
-  // Seed the choice of destination with the failure count, so that a retry picks other nodes. The
-  // previous destination may have been unable to reach the source.
+  // A copy can fail because two nodes cannot reach each other. Use the number of failures as the
+  // random seed, so that a retry picks a different destination.
   DestinationChooser chooser(members_.table(), queue.num_failures);
   const std::vector<UnderReplicatedBlock> some(
       queue.blocks.begin(),
@@ -372,8 +371,8 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
     Replicas& replicas = all[i];
     if (!count_under_replicated(source, block, replicas)) continue;
     for (Member* const coming : orders_.destinations_of(block.key)) {
-      // This block is already on its way to another node, but that copy may fail. A draining node
-      // cannot rely on the copy yet, so wait for the result.
+      // The block is already being copied to another node. That copy may still fail, so a drain
+      // must wait for its result.
       if (block.reason == CopyReason::kDrain) return;
       replicas.count += replicas.has(*coming) ? 0 : 1;
       replicas.holders.push_back(coming);

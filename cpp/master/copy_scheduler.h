@@ -11,10 +11,10 @@
 //   3. When node C next reports, the reply tells C to fetch K from A.
 //   4. C fetches K. It reports the new block first, and then that the copy is done.
 //
-// If every destination would evict an old block at once, the scheduler does not copy it. The block
-// still counts as under-replicated.
+// There is no point in copying a block that the destination would evict immediately. If no node
+// would keep the block, it stays under-replicated.
 //
-// Evicting a replica does not trigger a copy.
+// When a node evicts a replica, the scheduler does not react by making a new one.
 //
 // A node is drained in rounds. Each round first counts the blocks that need a replica elsewhere,
 // and then copies them. It skips the blocks that an earlier round has handled.
@@ -32,8 +32,8 @@ namespace kvstore {
 
 class CopyScheduler {
  public:
-  // For load balancing, a hot block is copied to at most this many nodes. A host that reads the
-  // block often may still get a local replica beyond this limit.
+  // To balance load, a hot block is spread over at most this many nodes. A host that reads the
+  // block often can get an extra replica.
   static constexpr size_t kSpreadReplicasMax = 8;
 
   CopyScheduler(Index& index, const Members& members) : index_(index), members_(members) {}
@@ -41,8 +41,8 @@ class CopyScheduler {
   // ---- membership
   void on_event(Member& member, Members::Event event);
   void tick(Nanos now);
-  // Tracks a node's warm restart. The node's blocks still count as replicas until it returns or
-  // times out.
+  // Tracks a warm restart, in which a node keeps its blocks. While the master waits for the node to
+  // return, those blocks still count as replicas.
   //
   // Call this for each report, before exchange() or observe(). `id` is the node's disk_id.
   void note_restart(Member& member, const wire::Restart& restart, uint64_t id, Nanos now);
@@ -50,8 +50,8 @@ class CopyScheduler {
   bool any_restarts() const { return !away_.empty(); }
 
   // ---- reports
-  // Handles a node's report at the leader, and returns the node's next instructions. `settled`
-  // means that the index has the blocks of every node.
+  // The leader calls this for each report from a node. It returns the node's next instructions.
+  // Pass settled=true once all nodes have reported their blocks.
   wire::CopyInstructions exchange(Member& member, const wire::CopyDelta& delta, bool settled,
                                   Nanos now);
   // A standby master calls this instead of exchange(). It starts no repairs or drains. It only
@@ -76,8 +76,8 @@ class CopyScheduler {
   };
   struct Replicas {
     Nodes holders;  // Nodes that have the block in DRAM come first.
-    // `count` is the number of replicas. It includes restarting nodes, but not lost or draining
-    // nodes.
+    // `count` is the number of replicas. Replicas on restarting nodes are included, and those on
+    // failed or draining nodes are not.
     size_t count = 0;
     bool has(const Member& member) const { return std::ranges::count(holders, &member) > 0; }
   };
@@ -125,7 +125,8 @@ class CopyScheduler {
                      [this](const auto& flight, const auto& done) { on_order_end(flight, done); }};
   std::vector<Away> away_;
   std::map<std::array<uint8_t, kKeyBytes>, Counted> under_replicated_;
-  BlockKey rechecked_;  // The next tick() resumes checking under-replicated blocks after this key.
+  // Each tick() checks some of the under-replicated blocks. This is the last key that it checked.
+  BlockKey rechecked_;
   Nanos eviction_age_min_ = kNever;
   uint64_t next_scan_ = 1;
 };

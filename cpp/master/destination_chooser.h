@@ -15,8 +15,8 @@ inline constexpr uint64_t kOrderBytes = uint64_t{8} << 20;
 class DestinationChooser {
  public:
   using Nodes = std::vector<Member*>;
-  // If `once` is true, the candidate nodes are ranked only once. Otherwise each chunk of blocks
-  // gets a new ranking.
+  // By default, the chooser ranks the nodes again for each chunk of blocks. With once=true, it
+  // keeps its first ranking.
   DestinationChooser(const MemberTable& peers, uint64_t salt, bool once = false)
       : all_(peers), salt_(salt), once_(once) {}
 
@@ -29,7 +29,8 @@ class DestinationChooser {
     ++keys_;
     bytes_ += bytes;
     if (age >= oldest_) return nullptr;
-    // Prefer a host that has no replica yet, and then a node that need not evict.
+    // Prefer a node whose host has no replica of this block. Break ties in favour of a node with
+    // free space.
     Member* best = nullptr;
     std::pair<bool, bool> best_rank;
     for (Member* const peer : order_) {
@@ -45,7 +46,7 @@ class DestinationChooser {
         best = peer;
         best_rank = {beside, evicts};
       }
-      // Stop early if no later node can be better. This relies on `order_` listing full nodes last.
+      // None of the remaining nodes can be a better choice, because `order_` lists full nodes last.
       if (!beside && (!evicts || load.free_bytes == 0)) break;
     }
     return best;

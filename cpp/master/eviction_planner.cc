@@ -5,8 +5,8 @@
 namespace kvstore {
 namespace {
 
-// This limit keeps exchange() short. One call processes up to about this many prompt blocks, and
-// marks up to as many blocks for eviction. work_for() gives extra weight to blocks with TP > 8.
+// To stay short, one call to exchange() handles about this many blocks at most. The limit applies
+// separately to reading prompts and to choosing blocks to evict.
 constexpr size_t kWorkPerExchange = 16384;
 constexpr Nanos kUpkeepPause = 100 * kMillisecond;
 // A tenant counts as full once it uses 13/16 of its quota. To avoid flapping, it stays full until
@@ -23,8 +23,8 @@ void leave_plan(MemberHints& node) {
   count_coming(node);
 }
 
-// Queues a hint that tells the node to keep a block (`retain`) or to evict it first. If the queue
-// is full, the hint is dropped and the node uses LRU for that block.
+// Queues a hint for the node: "keep this block" if `retain` is true, and otherwise "evict it
+// first". If the queue is full, the hint is dropped.
 void send(MemberHints& node, const BlockKey& key, bool retain) {
   if (node.capacity_bytes == 0 || node.unsent.size() == wire::kHintsMax) return;
   node.unsent.push_back({key, retain});
@@ -35,8 +35,8 @@ void send(MemberHints& node, const BlockKey& key, bool retain) {
 
 }  // namespace
 
-// A prompt's `whole` flag says that its last block is cached. We set it only for compatibility with
-// masters before wire version 4.
+// Masters older than wire version 4 must be told whether a prompt's last block is cached. This
+// function sets `prompt.whole` for them.
 std::vector<wire::Prompt> EvictionPlanner::take_prompts() {
   std::vector<wire::Prompt> prompts = prompts_.take_all();
   for (wire::Prompt& prompt : prompts)

@@ -2,11 +2,14 @@
 // whole prompts, but each node sees only some of a prompt's blocks. So the leading master watches
 // the clients' prefix lookups, and tells each node which blocks to keep and which to evict first.
 //
-// The master marks the least useful blocks as "evict first". A node keeps them until it needs
-// space. New puts are directed to nodes with marked blocks (eviction/planned_order.h).
+// The master marks the least useful blocks as "evict first". A node evicts these blocks only when
+// it needs space. Clients prefer to store new blocks on nodes that hold such blocks
+// (eviction/planned_order.h).
 //
-// All methods are thread-safe. A client's prefix lookup only adds its keys to a queue, and each
-// exchange() call processes a limited number of them. The class reads no clock: callers pass `now`.
+// All methods are thread-safe, and callers pass in the current time.
+//
+// To keep lookups fast, add() only queues a prompt. Each call to exchange() then processes part of
+// the queue.
 #pragma once
 
 #include "eviction/prompts.h"
@@ -26,8 +29,7 @@ class EvictionPlanner final : public Plan::Store {
   std::vector<wire::Prompt> take_prompts();
 
   // Processes a node's report, and returns hints on which blocks that node should keep or evict.
-  // Call it for every report. Only the leader plans evictions, so a standby master (`leads` is
-  // false) discards its plan.
+  // Call it for every report. On a standby master (`leads` is false), it returns no hints.
   wire::EvictionPlan exchange(const MemberTable& members, const wire::Report& report,
                               std::span<const StripeDelta> deltas, bool leads, Nanos now);
 
@@ -47,7 +49,7 @@ class EvictionPlanner final : public Plan::Store {
   std::mutex mutex_;
   // mutex_ guards the fields below.
   const MemberTable* members_ = nullptr;  // The pointer is valid only during exchange().
-  // These capacities are summed over the nodes that follow the master's eviction plan.
+  // These are the total DRAM and SSD capacities of the nodes for which the master plans evictions.
   uint64_t dram_bytes_ = 0, ssd_bytes_ = 0;
   Nanos upkeep_at_ = 0;
   std::map<std::string, Plan::Tenant> tenants_;

@@ -37,8 +37,8 @@ class Follower {
     lost_ = true;
     changes_ = {};
   }
-  // Returns the queued changes in order, or nullopt if some were lost and the subscriber must
-  // resync. Later changes are queued in either case.
+  // Removes and returns the queued changes, oldest first. Returns nullopt if changes were lost, in
+  // which case the subscriber must resync.
   std::optional<std::vector<Change>> take() {
     const std::lock_guard lock(mutex_);
     num_events_ = 0;
@@ -52,7 +52,9 @@ class Follower {
   // mutex_ guards the fields below.
   std::vector<Change> changes_;
   size_t num_events_ = 0;
-  bool lost_ = true;  // A new subscriber must start with a snapshot.
+  // This flag means that the subscriber needs a full snapshot. It starts as true, because a new
+  // subscriber has no data yet.
+  bool lost_ = true;
 };
 
 }  // namespace kvstore

@@ -16,8 +16,8 @@ Holdings::Size ClusterHoldings::size() const {
   sum.blocks = index_.usage().blocks;
   for (const wire::NamespaceUsage& space : tenancy_.list()) sum.put_bytes += space.put_bytes;
   std::array<uint64_t, std::size(kPolicies)> by_policy{};
-  // `follows_plan` and `gain_ppm` describe the whole cluster, so do not add them up. Take them from
-  // the node that reported last.
+  // Nodes report cluster-wide values for `follows_plan` and `gain_ppm`, so only the newest report
+  // matters. `latest` is the time of that report.
   Nanos latest = 0;
   const auto lock = members_.lock();
   for (const auto& [number, member] : members_.table()) {

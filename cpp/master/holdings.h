@@ -1,5 +1,5 @@
-// ClusterHoldings gives the hit statistics a read-only view of the cluster's blocks. Any thread may
-// call it, but not while holding Members::lock().
+// ClusterHoldings is a read-only view of the cluster's blocks, for computing cache-hit statistics.
+// It is thread-safe. Callers must not hold Members::lock().
 #pragma once
 
 #include "hit_stats/holdings.h"

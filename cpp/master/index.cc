@@ -12,19 +12,19 @@ namespace {
 constexpr uint32_t kAbsent = UINT32_MAX;
 // Hash tables have at least this capacity, to avoid frequent resizes while the index is small.
 constexpr uint32_t kCapacityMin = 128;
-// kAhead is the prefetch distance, in keys. While a lookup handles key i, it prefetches the entry
-// of key i + kAhead, and the hash table's header for key i + 2 * kAhead.
+// A lookup prefetches index entries this many keys ahead.
 constexpr size_t kAhead = 12;
 
 // sweep() releases the table's mutex after this many entries.
 constexpr uint32_t kSweepStep = 2048;
 constexpr std::chrono::microseconds kSweepPause{20};
 
-// A table is at most 4/5 full, and 2/3 full after a resize, so an entry costs 61 to 74 bytes.
+// A table's load factor is 2/3 after a resize, and may grow to 4/5. Including the empty slots, each
+// entry then takes 61 to 74 bytes.
 bool is_full(uint64_t keys, uint64_t capacity) { return keys * 5 > capacity * 4; }
 
 // Returns the tensor-parallel rank and world size that are encoded in the key's last bytes. Returns
-// {0, 0} if those bytes are invalid, as they may be in an application-defined key.
+// {0, 0} if they are out of range, as they may be in an application-defined key.
 Shard shard_of(const BlockKey& key) {
   const Shard shard{rank_of(key), world_size_of(key)};
   return shard.rank < shard.world_size && shard.world_size <= kGroupedRanksMax ? shard
@@ -268,8 +268,8 @@ void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
   }
 }
 
-// Returns null if the replica is stale or hidden. A replica is hidden while its node restarts. Set
-// `hidden_too` to accept hidden replicas.
+// Returns null if lookups must ignore this replica, because it is stale or its node is restarting.
+// With hidden_too=true, only stale replicas are ignored.
 const Index::IncarnationState* Index::visible(const ShardReplica& replica, bool hidden_too) const {
   const IncarnationState& of = state_of(replica.incarnation);
   const bool shown = of.live.load(std::memory_order_acquire) &&
@@ -363,7 +363,7 @@ uint16_t Index::writer_of(const Entry& entry, const WritersWanted& wanted,
   const size_t known = holders->size();
   for (const uint16_t size : wanted.sizes) {
     uint64_t ranks = 0;
-    // Remember the previous shard's node, to avoid checking the same node twice in a row.
+    // `last` lets the loop avoid checking the same node twice in a row.
     std::optional<NodeNumber> last;
     for (const ShardReplica& replica : entry.replicas.all()) {
       const IncarnationState* const of = replica.world_size == size ? visible(replica) : nullptr;
@@ -435,8 +435,8 @@ bool Index::drop_dead(Table& table, uint32_t at) {
   return any;
 }
 
-// Sweeping repeats until a full pass finds no stale entry. A single pass can miss entries, because
-// other threads may move them while the lock is released.
+// One pass over the index can miss stale entries, because other threads may move them. The sweep is
+// therefore repeated until a pass finds none.
 bool Index::sweep() {
   if (swept_ == 0 && !may_have_dead_.exchange(false)) return true;
   Table& table = tables_[swept_];

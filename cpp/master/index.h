@@ -2,21 +2,19 @@
 // rebuilds from the nodes' reports. All shards of a block share one entry, whatever their rank and
 // tensor-parallel size.
 //
-// When a node leaves or resends its block list, all its replicas must be invalidated. To make that
-// cheap, the index groups replicas by node and by stripe (a partition of the node's keys). Such a
-// group is called an *incarnation*.
+// The index must be able to invalidate many replicas cheaply, for example when a node leaves. It
+// therefore divides each node's replicas into groups, called *incarnations*.
 //
-// The index adds and invalidates a node's replicas in groups:
-//   1. begin() creates a group.
-//   2. apply() adds the node's current blocks to it, and later the node's changes.
-//   3. end() invalidates the group once a newer one is complete. expire_node() invalidates all of a
-//      node's groups.
+// A node reports its keys in partitions, called stripes. Each stripe has its own incarnation.
+//
+// begin() creates a group of replicas, and apply() keeps the group up to date. end() invalidates
+// one group, and expire_node() invalidates all groups of a node.
 //
 // A stale (*dead*) replica stays in the index, but lookups ignore it. Eventually an insertion
 // overwrites it, or sweep() removes it.
 //
-// Methods are thread-safe unless noted. The index is split into many small hash tables with one
-// mutex each, so that a resize needs little memory and blocks nobody for long. It holds no KV data.
+// Methods are thread-safe unless noted. The index is split into many small hash tables, each with
+// its own mutex. Resizing one such table is quick and needs little memory.
 #pragma once
 
 #include <array>
@@ -70,8 +68,8 @@ class Index {
   Index& operator=(const Index&) = delete;
 
   static constexpr Incarnation kNone = ShardReplica::kNoIncarnation;
-  // Creates an empty group of replicas for `node`. Returns the group's id, or kNone if no ids are
-  // left. end(id) later invalidates the whole group.
+  // Creates an empty group for replicas on `node`. Returns the new group's id, or kNone if all ids
+  // are used up.
   Incarnation begin(NodeNumber node);
   void end(Incarnation incarnation);
   void expire_node(NodeNumber node);
@@ -81,8 +79,8 @@ class Index {
     BlockEvent block;
     Incarnation incarnation = kNone;
   };
-  // Applies block events, which must be in chronological order. Stale events, such as those of a
-  // node that has left, are ignored (see end() and expire_node()).
+  // Adds and removes replicas as `events` describes. The events must be in chronological order.
+  // Stale events are ignored, for example those from a node that has left.
   void apply(std::span<const Event> events);
 
   // Returns the nodes that hold each key, in order. If `run` is true, the result ends before the
@@ -93,14 +91,14 @@ class Index {
   void for_holders(std::span<const BlockKey> keys,
                    const std::function<bool(const Holders&)>& visit) const;
   struct WritersWanted {
-    // These are the tensor-parallel sizes to try. REQUIRES: none exceeds kGroupedRanksMax.
+    // The search tries these tensor-parallel sizes in order. Each must be at most kGroupedRanksMax.
     std::span<const uint16_t> sizes;
     std::span<const NodeNumber> without;  // The search ignores these nodes.
     bool run = false;                     // If set, the search stops at the first missing block.
   };
-  // Finds the tensor-parallel (TP) size at which each block is cached. writers[i] receives the
-  // first size in `wanted.sizes` that has all its shards, or 0 on a miss. `holders` receives the
-  // nodes that store those shards.
+  // Finds out which tensor-parallel size each block was stored with. A size matches if the shards
+  // of all its ranks are cached. writers[i] is set to the first match for block i, or to 0 if there
+  // is none. `holders` receives the nodes that store the shards.
   void find_writers(std::span<const BlockKey> keys, const WritersWanted& wanted,
                     std::span<uint16_t> writers, std::vector<NodeNumber>* holders) const;
   // Returns true if the key is in the index but cannot be read, because its replicas are all stale
@@ -120,8 +118,8 @@ class Index {
 
  private:
   struct Entry {
-    // The key's rank is normalised to 0 and its world size to 1, so that all tensor-parallel shards
-    // of a block share this entry.
+    // All tensor-parallel shards of a block share this entry. Its key therefore has rank 0 and
+    // world size 1.
     BlockKey key;
     ShardList replicas;
   };
@@ -133,8 +131,10 @@ class Index {
     std::atomic<const uint8_t*> tags_at{nullptr};
     std::atomic<const Entry*> entries_at{nullptr};
     std::atomic<uint32_t> capacity{0};
-    // `mutex` guards the fields below. The table uses open addressing, with one-byte hash tags so
-    // that a probe usually reads only one or two cache lines.
+    // `mutex` guards the fields below.
+    //
+    // The table uses open addressing. Each tag is one byte of an entry's hash, which lets a lookup
+    // skip most entries without reading them.
     std::vector<uint8_t> tags;  // A zero tag marks a free position.
     std::vector<Entry> entries;
     uint32_t num_entries = 0;

@@ -1,11 +1,8 @@
 // IndexFeed applies the nodes' reports to the index, and forwards the changes to subscribers
 // (follower.h). All methods are thread-safe.
 //
-// A node sometimes resends part of its block list. To avoid misses meanwhile, the old index entries
-// stay visible until the new ones are complete:
-//   1. The first message has the flag `begins`.
-//   2. While more messages arrive, lookups see both the old and the new entries.
-//   3. The last message has the flag `ends`, which discards the old entries.
+// A node sometimes resends part of its block list, which can take several messages. The old index
+// entries stay visible until the last message arrives, so that lookups still find the blocks.
 #pragma once
 
 #include "master/follower.h"
@@ -15,6 +12,8 @@ namespace kvstore {
 
 // A node reports its blocks in 64 partitions, called stripes. A StripeDelta is the update for one
 // stripe. It holds either the latest changes or part of a full snapshot.
+//
+// A snapshot can span several messages. The first has the flag `begins`, and the last has `ends`.
 struct StripeDelta {
   uint32_t stripe = 0;
   bool begins = false;
@@ -27,12 +26,12 @@ class IndexFeed {
   explicit IndexFeed(Index& index) : index_(index) {}
 
   enum class Applied : uint8_t { kYes, kUnknownNode, kNeedsResync };
-  // Applies a node's report to the index, in one batch to allow prefetching. The report is refused
-  // if `join` shows that it came over an old connection.
+  // Applies a node's report to the index, in one batch to allow prefetching. `join` identifies the
+  // connection that carried the report. Reports from an old connection are refused.
   //
   // REQUIRES: every delta.stripe < kStripes, and `begins` is set at most once per stripe.
   Applied apply(Member& member, std::span<const StripeDelta> deltas, uint64_t join);
-  // Hides a restarting node's blocks from lookups. CopyScheduler removes them from the index later.
+  // Hides a restarting node's blocks from lookups, but leaves them in the index.
   void hide(Member& member);
   void end(Member& member);  // Removes the member's blocks from the index.
   // Subscribes to all later index changes. Dropping the result ends the subscription.

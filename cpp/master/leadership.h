@@ -17,16 +17,16 @@ class Leadership {
   struct State {
     uint64_t term = 0;
     bool leads = true;
-    // `knows_versions` is true while this master's namespace versions are up to date. Otherwise the
-    // master may have missed a client's `clear`.
+    // A namespace gets a new version each time it is cleared. This flag is true while the master is
+    // sure that it knows the current version of every namespace.
     bool knows_versions = true;
   };
   State state(Nanos now) const {
     const std::lock_guard lock(mutex_);
     return {term_, now < leads_until_, now < knows_versions_until_};
   }
-  // Records the election's result, and returns true if this master has just become the leader.
-  // Leadership expires at `leads_until`, so a master that wakes from a long pause stops leading.
+  // Records the result of a leader election. Returns true if this master has just become the
+  // leader. Leadership expires at `leads_until`, so a master that hangs cannot remain the leader.
   bool set(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now) {
     const std::lock_guard lock(mutex_);
     const bool begins = now < leads_until && (now >= leads_until_ || term_ != term);
@@ -39,20 +39,19 @@ class Leadership {
   // Returns true if the master stores its state in a file or in etcd.
   bool has_state() const { return has_state_.load(); }
 
-  // Call this periodically. A long gap between calls means that this process was paused and has
-  // missed the nodes' reports. settled() then returns false until the nodes have had time to
-  // rejoin.
+  // Call this periodically, so that the master notices when its process has been paused. After a
+  // pause, settled() returns false until the nodes have had time to rejoin.
   void note_awake(Nanos now) {
     if (now >= awake_until_.load()) settles_at_.store(later(now, timing.master.settling));
     awake_until_.store(later(now, timing.master.master_asleep));
   }
-  // A master is *behind* if another master reaches more nodes. Its clients should then switch
-  // masters.
+  // This master is *behind* if it can reach fewer nodes than another master. Clients should then
+  // switch to another master.
   void set_behind(bool behind) { behind_.store(behind); }
   bool behind() const { return behind_.load(); }
   Nanos settles_in(Nanos now) const { return std::max<Nanos>(0, settles_at_.load() - now); }
-  // Returns true once all nodes have had time to join this master. The wait starts again after the
-  // process is paused. The result is always false while behind() is true.
+  // Returns true if all nodes have had time to join since this master started or was last paused.
+  // Always returns false if another master can reach more nodes.
   bool settled(Nanos now) const {
     return now > settles_at_.load() && now < awake_until_.load() && !behind();
   }

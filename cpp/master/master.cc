@@ -21,8 +21,8 @@ Master::Master(uint64_t seed, const SilenceLimits& limits, Nanos now)
 void Master::on_event(Member& member, Members::Event event) {
   using enum Members::Event;
   tenancy.set_counted(member, event != kGone && !member.node.suspect);
-  // An unresponsive node's under-replicated blocks will be counted on other nodes. Reset its count
-  // to avoid counting them twice.
+  // Other nodes take over the repair of an unresponsive node's blocks. Reset this node's count, so
+  // that no block is counted twice.
   if (event == kSuspect) member.state.under_replicated_blocks = 0;
   if (event == kSuspect) complaints.on_silence(member.node.epoch);
   if (event == kGone) {
@@ -37,8 +37,8 @@ std::optional<Master::Joined> Master::join(const wire::Join& join, Nanos now,
   const auto lock = members_.lock();
   Joined joined;
   Member* const member = registry.join(join, now, &joined.reply);
-  // If the node was refused because of an outdated or cloned disk, tell it why. That reply needs
-  // wire version 5 or later.
+  // If the node's disk is outdated or cloned, tell the node why it is refused. Only nodes with wire
+  // version 5 or later understand this reply.
   if (member == nullptr) {
     const bool is_refused = !joined.reply.outdated.empty() || !joined.reply.twin.empty();
     return is_refused && join.self.version >= 5 ? std::optional(joined) : std::nullopt;
@@ -71,8 +71,8 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   auto lock = members_.lock();
   for (const NodeNumber number : members_.tick(now)) {
     const Member& member = *members_.find(number);
-    // Only the leader removes a timed-out node from the persisted list. On a standby master, the
-    // timeout might be caused by the standby's own network.
+    // Only the leader may remove a node that has timed out. A standby master might simply have lost
+    // its own network connection.
     if (!leadership.state(now).leads &&
         registry.member_records().find(member.node.epoch) != nullptr)
       continue;
@@ -81,8 +81,8 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   }
   registry.tick(leadership.state(now).leads, now);
   copies_.tick(now);
-  // Before wire version 2, nodes do not report which namespaces are in use. With such a node, a
-  // busy namespace could look idle, so do not expire any.
+  // Expire idle namespaces only if every node reports which namespaces it uses. Nodes older than
+  // wire version 2 do not report that.
   if (std::ranges::all_of(members_.table(),
                           [](const auto& row) { return row.second->node.version >= 2; })) {
     const auto may_be_held = [this](const std::string& digest) {
@@ -199,8 +199,8 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   } else if (feed_.apply(*member, deltas, join) != IndexFeed::Applied::kYes) {
     return reply;
   }
-  // Read `knows_versions` before reading the namespace versions. In the opposite order, the reply
-  // could label stale versions as up to date.
+  // This state says whether our namespace versions are up to date. It must be read before the
+  // versions are. Otherwise the reply could present stale versions as current.
   const Leadership::State state = leadership.state(now);
   reply.term = state.term;
   reply.leads = state.leads;
@@ -218,8 +218,8 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   reply.namespaces = namespaces.changed_since(&reply.updates_seen);
   reply.copies = state.leads ? copies_.exchange(*member, report.copies, settled(now), now)
                              : copies_.observe(*member, report.copies);
-  // Only the leader counts a node's under-replicated blocks. It sends the count to the node, which
-  // passes it on to the standby masters.
+  // Only the leader counts a node's under-replicated blocks. Standby masters learn the count from
+  // the node's reports.
   if (state.leads) member->state.under_replicated_blocks = reply.copies.drain.left;
   if (report.leaves) {
     registry.leave(*member);
@@ -257,8 +257,8 @@ void Master::update(Member& member, const wire::Report& report, uint16_t version
     members_.note_change();
 }
 
-// Records why the node evicted blocks. Call this before removing the blocks from the index, so that
-// a concurrent miss on one of them can already be explained.
+// Records why a node evicted blocks, so that later cache misses can be explained. This must run
+// before the blocks are removed from the index.
 void Master::note_eviction_records(const wire::Report& report, std::span<const StripeDelta> deltas,
                                    uint16_t version, Nanos now) {
   for (const EvictionRecord& eviction_record : report.eviction_records)
@@ -270,24 +270,23 @@ void Master::note_eviction_records(const wire::Report& report, std::span<const S
   }
 }
 
-// Exchanges token revocations, hit statistics and prompts with the other masters. Masters do not
-// connect to each other, so the reporting node relays the data.
+// Masters do not connect to each other, so they share data through the nodes. This function sends
+// and receives that data: revoked tokens, cache-hit statistics and prompts.
 void Master::relay(const wire::Report& report, uint16_t version, wire::Reported* reply, Nanos now) {
-  // Nodes also keep the list of revoked access tokens. Merge the node's list, in case this master
-  // has lost its own.
+  // Merge the node's list of revoked tokens into ours. This restores our list if it was lost.
   revocations->merge(report.revocations);
   if (revocations->known()) {
     reply->revocations_seen = report.revocations_seen;
     reply->revocations = revocations->all_if_changed(&reply->revocations_seen);
   }
   for (const wire::MasterMatches& matches : report.matches) {
-    // Skip this master's own statistics, which a node may echo back after reconnecting.
+    // A node that has reconnected may send our own statistics back to us. Ignore them.
     if (matches.master == name_) continue;
     other_masters.add(matches, version, now);
     hit_stats.curve.hear(matches.samples, now);
   }
-  // To plan evictions, the leader needs to see each prompt early, before all its blocks are stored.
-  // So a standby master forwards new prompts right away, through the node that is reporting.
+  // The leader plans evictions from the prompts that clients look up, and needs to see them early.
+  // A standby master therefore forwards its prompts at once, through this node.
   if (reply->leads) {
     for (const wire::Prompt& prompt : report.prompts) evictions.add(prompt, now);
   } else if (report.planned_bytes > 0) {

@@ -11,8 +11,8 @@
 //   service.h           the mapping from wire messages to calls of this class
 // Python (kvstore/master/) adds gRPC, etcd, the status page and the flags.
 //
-// Any thread may call a Master. It owns no socket, and its only thread computes the hit-ratio
-// curve. Callers pass the time as `now`.
+// All methods are thread-safe, and callers pass in the current time. The class owns no socket. It
+// starts one thread, which computes the hit-ratio curve.
 #pragma once
 
 #include "hit_stats/hit_stats.h"
@@ -37,11 +37,12 @@ struct MemberStatus {
   wire::ClusterNode node;
   wire::NodeState state;
   Nanos reported_at = 0;
-  bool slow = false;  // A node is slow if a client of any master has recently reported it as slow.
+  // This flag is true if any client has recently reported the node as slow.
+  bool slow = false;
   bool restarting = false;
   std::optional<uint64_t> revocations_seen;
-  // `absent` is true if the node is marked as offline. `can_be_owed` is true if the master can
-  // queue removals for the node and deliver them later.
+  // `absent` is true if the node is marked as offline. `can_be_owed` is true if the master can save
+  // the remove requests that the node misses while offline.
   bool absent = false, can_be_owed = false;
   std::string release{};
   uint32_t disks_full = 0;
@@ -57,8 +58,8 @@ class Master {
     wire::Joined reply;
     uint64_t join = 0;  // This sequence number increases each time the same node joins again.
   };
-  // Handles a node's request to join. Returns nullopt if the caller must retry later. The master
-  // treats the node as running until the `connection` pointer expires.
+  // Handles a node's request to join. Returns nullopt if the caller must retry later. `connection`
+  // must expire when the node disconnects.
   std::optional<Joined> join(const wire::Join& join, Nanos now,
                              std::weak_ptr<const void> connection = {});
   // Sets this master's addresses. Nodes receive them when they join, and use them for failover.
@@ -69,8 +70,8 @@ class Master {
   std::vector<wire::ClusterNode> tick(Nanos now);
   std::vector<MemberStatus> members(Nanos now) const;
   uint64_t member_changes() const { return members_.changes(); }
-  // Returns a version that changes whenever clients should refetch the node list. The version is
-  // odd if the master's index is complete.
+  // Returns the version of the node list. Clients fetch the list again when the version changes.
+  // The version's lowest bit is a flag, which is set if the master's index is complete.
   uint64_t map_version(Nanos now) const;
   // Returns true if the index is complete: all nodes have had time to join, and have reported all
   // their blocks.
@@ -78,19 +79,18 @@ class Master {
   bool has_all_reports() const { return members_.all_reported(); }
   void note_slow(std::span<const NodeNumber> nodes, Nanos now);
   void note_complaints(wire::Complaints said, Nanos now);
-  // Tells a client whether the node list is complete, and which nodes are offline. The client needs
-  // this because a removal or an overwrite must reach every node.
+  // Tells a client whether the node list is complete, and which nodes are offline. A client must
+  // know every node before it can remove or overwrite a block.
   void describe_membership(const std::string& digest, wire::Located* located, Nanos now) const;
-  // Returns the nodes on which a client on `host` would store a prompt's blocks. `key` is the
-  // prompt's first uncached block.
+  // Predicts which nodes a client will choose for storing a prompt. `host` is the client's host,
+  // and `key` is the prompt's first uncached block.
   std::vector<NodeNumber> place(const BlockKey& key, size_t replicas, const std::string& host,
                                 Nanos now) const;
 
   // ---- reports
   wire::Reported on_report(const wire::Report& report, std::span<const StripeDelta> deltas,
                            uint16_t version, uint64_t join, Nanos now);
-  // Nodes that connect over gRPC do not use on_report(). Their reports arrive through on_counts()
-  // and on_stripes().
+  // The next two methods handle reports from nodes that connect over gRPC.
   bool on_counts(NodeNumber number, const wire::NodeCounts& counts, Nanos now);
   IndexFeed::Applied on_stripes(NodeNumber number, std::span<const StripeDelta> deltas);
 
@@ -100,8 +100,8 @@ class Master {
   wire::Replicating replicate(const wire::Replicate& request, Nanos now);
   void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
   std::shared_ptr<Follower> follow() { return feed_.follow(); }
-  // Returns the hit statistics of all masters, or only of this master if `own` is true. Data from
-  // other masters is not filtered by `tenant`, so the caller must filter it.
+  // Returns the cache-hit statistics of all masters, or only of this master if `own` is true. The
+  // result may include tenants other than `tenant`, so the caller must filter it.
   wire::HitStatsReply read_hit_stats(bool own, Nanos now, const std::string& tenant = {}) const;
   OtherMasters::Counts matched_in_cluster(Nanos now) const;
   OtherMasters::Counts matched_here() const;

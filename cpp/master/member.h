@@ -20,8 +20,7 @@ namespace kvstore {
 struct MemberStripes {
   struct Stripe {
     std::optional<Index::Incarnation> current;
-    // While a node resends its block list, the new index entries are tagged with this id. The old
-    // entries stay visible until the list is complete, so lookups do not miss.
+    // While a node is resending its block list, the new index entries are tagged with this id.
     std::optional<Index::Incarnation> filling;
   };
   // This mutex guards the next three fields. It comes after Members::lock() in the lock order.
@@ -39,7 +38,8 @@ struct UnderReplicatedBlock {
   BlockKey key;
   uint64_t bytes = 0;
   Nanos used_at = 0;
-  // `replicas` is the desired number of replicas. Zero marks a one-off copy that is not retried.
+  // This is the number of replicas that the block should have. It is zero if the master just wants
+  // one extra copy, without retries.
   uint8_t replicas = 0;
   wire::CopyReason reason{};
   uint8_t failures = 0;
@@ -62,8 +62,8 @@ struct MemberCopies {
   // `resumes` is true while the node is coming back from a warm restart.
   bool resumes = false;
   uint64_t hot_room_bytes = 0;
-  // `used_elsewhere` lists blocks that were just used on other nodes and are also stored on this
-  // one. The master sends the list to this node in its next reply.
+  // This list tells the node which of its blocks were just used on other nodes. It is sent with the
+  // master's next reply.
   std::vector<wire::UsedBlock> used_elsewhere;
 
   enum class Pass : uint8_t { kNone, kRecount, kRepair, kDrainCount, kDrainCopy, kDryRun };
@@ -71,13 +71,12 @@ struct MemberCopies {
     Pass pass = Pass::kNone;
     uint64_t number = 0;
     Nanos began = 0;
-    // `count` holds the scan's running totals. For example, `count.young` is the number of blocks
-    // that a draining node must still copy.
+    // This field holds the totals that the scan has counted so far.
     wire::DryRun count{};
   } scan;
   Nanos scan_due = kNever;
-  // If set, the next scan of this node's blocks repairs those with too few replicas. Otherwise the
-  // scan only counts them.
+  // If true, the next scan of this node repairs its under-replicated blocks. If false, the scan
+  // only counts them.
   bool repair_due = false;
   wire::DryRun dry_run;  // dry_run holds the result of the drain's latest dry run.
 
@@ -110,8 +109,8 @@ struct MemberRecord {
   std::vector<uint64_t> storage;
   // `positions` maps each disk's id to the last journal transaction that the node reported for it.
   std::map<uint64_t, DiskPosition> positions;
-  // If a node joins while the state store is unreadable, the master cannot validate its request.
-  // The request is kept here and validated later.
+  // This holds the node's Join request until the master can validate it. It is set only if the
+  // state store was unreadable when the node joined.
   std::optional<wire::Join> unchecked;
   // This pointer expires when the node's current connection closes.
   std::weak_ptr<const void> connection;
@@ -119,32 +118,33 @@ struct MemberRecord {
   bool has_changed = false, is_stored = false;
   // An absent node is offline and hidden from clients. If it rejoins, it gets a new Member object.
   bool is_absent = false;
-  // A returning node receives the removals that it missed. This set holds their ids
-  // until the node acknowledges them. It covers only the current connection.
+  // These are the ids of the remove requests that the master has sent on the current connection. An
+  // id is erased when the node acknowledges it.
   std::set<uint64_t> missed_sent;
 };
 
 // MemberUsage is Tenancy's state for one member.
 struct MemberUsage {
-  // A member's usage counts towards the cluster's totals only while the member keeps reporting.
+  // This flag is true if the cluster's totals include this node's usage. It is false while the node
+  // is unresponsive.
   bool counted = false;
   std::map<std::string, wire::NamespaceUsage> by_namespace;
 };
 
 // MemberHints is EvictionPlanner's state for one member. The planner's mutex guards it.
 struct MemberHints {
-  // `capacity_bytes` is the node's DRAM capacity. It is zero if the node is draining, has stopped
-  // reporting, or does not use the adaptive eviction policy.
+  // This is the amount of the node's DRAM for which the master plans evictions. It is zero for a
+  // node that is draining, is unresponsive, or does not use the adaptive policy.
   uint64_t capacity_bytes = 0;
   uint64_t block_bytes = 0;  // block_bytes is the mean size of the node's blocks.
   uint64_t ssd_bytes = 0, free_bytes = 0;
   Nanos reported_at = 0;
   std::vector<wire::EvictionHint> unsent;
-  // The master tells the node which blocks to evict first. `num_unsent` counts the blocks queued
-  // for the next reply, and `num_sent` counts those in the previous reply.
+  // These fields count the "evict first" hints for this node. `num_unsent` is for the master's next
+  // reply, and `num_sent` is for its previous reply.
   uint64_t num_unsent = 0, num_sent = 0;
-  // `coming_bytes` estimates the bytes just marked for eviction, which do not yet appear in the
-  // node's reports. It may be read without a lock.
+  // This field estimates how much space the node can free by following the master's latest eviction
+  // hints. It may be read without a lock.
   std::atomic<uint64_t> coming_bytes{0};
 };
 
@@ -159,13 +159,14 @@ struct Member {
   // `lost` is true once the node has been unresponsive long enough to trigger re-replication.
   bool lost = false;
   Nanos slow_until = 0, restarts_until = 0;
-  // The list of revoked tokens is versioned, and this is the version that the node has applied. It
-  // is nullopt if the node does not support revocation (before wire version 3).
+  // This is the version number of the node's list of revoked tokens. It is nullopt for nodes older
+  // than wire version 3, which have no such list.
   std::optional<uint64_t> revocations_seen;
   PolicyKind policy = PolicyKind::kLru;
   bool follows_plan = false;
   int64_t gain_ppm = 0;
-  std::string release;  // Nodes report their kvstore release since wire version 5.
+  // This is the node's kvstore release. It is empty for nodes older than wire version 5.
+  std::string release;
   uint32_t disks_full = 0;
 
   MemberStripes stripes;

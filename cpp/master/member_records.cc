@@ -8,14 +8,15 @@
 namespace kvstore {
 namespace {
 
-// Keys with unknown prefixes are ignored, so a future format can add its own.
+// The master ignores keys with any other prefix. This lets future releases add new prefixes.
 constexpr std::string_view kRecordPrefix = "members/", kDeferralPrefix = "missed/",
                            kDiskPrefix = "disks/", kAbsentPrefix = "absent/";
 constexpr const char* kIdKey = "id";
-// Only kMissedKeysMax removed keys are queued for an offline node. Each request counts as at least
-// 64 keys, so that tiny requests cannot flood the state store.
+// The master limits how many removed keys it saves for an offline node. Each remove request counts
+// as at least 64 keys, so that tiny requests cannot flood the state store.
 constexpr size_t kDeferralKeysMin = 64;
-// etcd limits the size of a value, so merge() stops growing an entry once it has this many keys.
+// Saved remove requests are merged only until they have this many keys, because etcd limits the
+// size of a value.
 constexpr size_t kDeferralKeysMax = 4096;
 
 size_t weight_of(const wire::Missed& missed) {
@@ -254,8 +255,8 @@ void MemberRecords::make_room() {
   }
 }
 
-// Called when too many removals are queued for these offline nodes. Picks one namespace, and
-// replaces its queued removals with a request to drop the whole namespace.
+// Shortens the list of remove requests that are saved for these offline nodes. All requests for one
+// namespace are replaced by a single request to drop that namespace.
 void MemberRecords::coarsen(const std::map<uint64_t, size_t>& members) {
   using Space = std::pair<std::string, bool>;
   const auto space_of = [](const Deferral& of) {
@@ -268,8 +269,7 @@ void MemberRecords::coarsen(const std::map<uint64_t, size_t>& members) {
     by_tenant[deferral.tenant] += weight_of(deferral.missed);
     by_space[deferral.tenant][space_of(deferral)] += weight_of(deferral.missed);
   }
-  // Choose the namespace to drop. Take the tenant that removed the most keys, and then the
-  // namespace from which that tenant removed the most.
+  // Find the tenant that removed the most keys, and pick its namespace with the most removals.
   const Space space = heaviest_in(by_space[heaviest_in(by_tenant)]);
   for (const auto& [epoch, keys] : members)
     put(Deferral{{random_id().low, space.first, space.second, true, {}}, {epoch}, ""});
@@ -307,8 +307,8 @@ void MemberRecords::drop_members(const std::function<bool(const Deferral&, uint6
   for (const Deferral& deferral : changed) put(deferral);
 }
 
-// A restarted node gets a new record, but its pending removals still refer to the old one. Keep
-// the old record until the node has applied those removals.
+// A node gets a new record each time it restarts. The old record is kept as long as saved remove
+// requests refer to it.
 void MemberRecords::tidy() {
   std::set<uint64_t> named;
   for (const auto& [name, deferral] : deferrals_)
@@ -317,8 +317,8 @@ void MemberRecords::tidy() {
   std::vector<uint64_t> needless;
   for (const auto& [epoch, record] : records_) {
     if (record.state == State::kReplaced && !named.contains(epoch)) {
-      // Keep the record until its kReplaced state is persisted. Until then, other masters may still
-      // queue removals for this node.
+      // Other masters may not know yet that this node was replaced, and may still save remove
+      // requests for it. Keep its record until the replacement is persisted.
       if (!unstored_.contains(key_of(kRecordPrefix, epoch))) needless.push_back(epoch);
     } else if (record.state == State::kReplaced
                    ? !has_storage(record.storage)
@@ -379,9 +379,7 @@ MemberRecords::Writes MemberRecords::take_writes() {
     writes.in_order.emplace_back(*key,
                                  at == values_.end() ? std::nullopt : std::optional(at->second));
   }
-  // Put the deletions last, because the store may fail partway through the list. For example,
-  // merge() replaces several entries with one. Deleting them before writing the new entry could
-  // lose their data.
+  // Write new entries before deleting old ones, so that a failure halfway through loses no data.
   std::ranges::stable_partition(writes.in_order,
                                 [](const auto& each) { return each.second.has_value(); });
   return writes;
@@ -409,8 +407,8 @@ std::vector<std::string> MemberRecords::on_read(uint64_t ticket, const Stored& s
         revived.push_back(*epoch);
     }
   }
-  // Restoring a backup can bring back the records of nodes that have left. Mark those nodes as
-  // offline. If one is actually running, it will be registered again.
+  // The state store was restored from a backup, so it may list nodes that have since left. Treat
+  // each node that reappeared as offline until it registers again.
   for (const uint64_t epoch : revived) {
     write(key_of(kAbsentPrefix, epoch), std::nullopt);
     if (!unstored_.contains(key_of(kRecordPrefix, epoch))) forget(epoch);

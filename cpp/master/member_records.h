@@ -1,6 +1,8 @@
-// MemberRecords holds the persisted list of a cluster's nodes, and the remove requests that offline
-// nodes have missed. A client removes a block by asking every running node. An offline node could
-// later bring the block back, so the master saves the request until that node returns.
+// The MemberRecords class holds the persisted list of a cluster's nodes, and the remove requests
+// that are saved for offline nodes.
+//
+// If a client removes a block while a node is offline, that node still has its replica. The master
+// therefore saves the remove request, and delivers it when the node returns.
 //
 // The master keeps one record for each node process, keyed by the process's id (epoch). The record
 // has one of three states:
@@ -8,15 +10,14 @@
 //   kForgotten  The node is offline. It becomes active again if it returns.
 //   kReplaced   Another process has joined with the node's disk or DRAM pool.
 //
-// An offline node stays in the cluster's node list at first, and is called *absent*. After a
-// timeout it *expires* and leaves the list. The master still remembers the last kAwayMax expired
-// nodes.
+// An offline node is called *absent* while it is still in the cluster's node list. After a timeout,
+// it is taken off the list and is called *expired*.
 //
 // The master remembers which keys were removed while a node was offline, up to a limit. Beyond that
 // limit, the returning node must drop whole namespaces, or even all its blocks.
 //
-// The master eventually forgets a node that stays offline. If that node returns, its disks are
-// emptied, because they may hold blocks that clients have removed.
+// The master remembers only a limited number of expired nodes (kAwayMax). If a forgotten node
+// returns, it must empty its disks, because they may hold blocks that clients have removed.
 //
 // Each disk stores the cluster's id(), so the master can tell a returning disk from a new one.
 //
@@ -28,8 +29,8 @@
 //
 // A change takes effect in memory before it is persisted.
 //
-// Two masters may write conflicting records for the same node. The master that is still in contact
-// with the node then writes its record again. Such a conflict never loses a queued removal.
+// Two masters may disagree on whether a node is running. The master that still hears from the node
+// wins, by writing the node's record again. No saved remove request is lost in such a conflict.
 //
 // Callers must hold Members::lock(). The class uses no clock or socket.
 #pragma once
@@ -52,8 +53,8 @@ class MemberRecords {
   // The master remembers at most this many removed keys for each offline node. The second value
   // applies once the node has timed out of the cluster.
   static constexpr size_t kMissedKeysMax = 131072, kExpiredMemberKeysMax = 16384;
-  // The master queues at most this many "drop namespace" requests, summed over all offline nodes.
-  // If there are more, the node with the most requests must drop all its blocks instead.
+  // This limits the total number of "drop namespace" requests that are saved for offline nodes.
+  // Above the limit, one node's requests are replaced by a single "drop everything" request.
   static constexpr size_t kMissedNamespacesMax = 256;
   // The master remembers at most this many disks. It forgets the least recently updated disk first.
   static constexpr size_t kDisksMax = 4096;
@@ -65,7 +66,7 @@ class MemberRecords {
     // These ids identify the node's disks, and its DRAM pool if that survives restarts.
     std::vector<uint64_t> storage{};
     State state = State::kActive;
-    // A node that left more recently has a higher `order`.
+    // This sequence number sorts nodes by the time at which they left, oldest first.
     uint64_t order = 0;
     void fields(auto& c) {
       c(node.epoch)(node.address, 1024)(node.host, 1024)(node.capacity_bytes)(node.version);
@@ -77,7 +78,7 @@ class MemberRecords {
   const std::map<uint64_t, Record>& records() const { return records_; }
   const Record* find(uint64_t epoch) const;
   uint64_t changes() const { return changes_; }
-  // Returns the random id of the cluster's persisted node list, or zero if the id is not known yet.
+  // Returns the cluster's random id, or zero if the id is not known yet.
   uint64_t id() const;
 
   // Records that a node is running. Any earlier process that used the same disk or DRAM pool is
@@ -90,32 +91,34 @@ class MemberRecords {
   bool is_absent(uint64_t epoch) const;
   // Returns true if any of these disks or DRAM pools belongs to a known node, running or offline.
   bool has_storage(std::span<const uint64_t> storage) const;
-  // Erases a node's record, so the master stops saving remove requests for it. Use this when the
-  // node's blocks are gone for good.
+  // Erases the record of a node whose blocks are gone for good. The master then stops saving remove
+  // requests for that node.
   void erase(uint64_t epoch);
-  // Returns true once the master has persisted this node as running and has reread the state store.
-  // At that point, the master knows every removal that the node missed while offline.
+  // Returns true once this node's record is persisted as "running". By then, the master has loaded
+  // all remove requests that were saved for the node.
   bool is_stored(uint64_t epoch) const;
 
   // ---- the latest position of each disk (values/disk_history.h)
-  // Returns a disk's last known journal transaction, even if its node has left. The master uses it
-  // to detect an outdated clone of the disk.
+  // Returns the last journal transaction that is known for a disk. The master remembers it even
+  // after the disk's node has left, in order to recognise old snapshots of the disk.
   std::optional<DiskPosition> position_of(uint64_t disk) const;
   void set_position(uint64_t disk, DiskPosition position);
 
   // ---- missed removals
-  // Returns the offline nodes that must be told later about a removal (or an unpin) in the
-  // namespace `digest`. A node is left out if it will drop the whole namespace anyway.
+  // Returns the offline nodes for which the master must save a remove or unpin request. `digest`
+  // identifies the request's namespace.
   std::vector<uint64_t> to_defer_for(const std::string& digest, bool unpins = false) const;
-  // Queues a client's request to remove keys, so that offline nodes receive it when they return.
-  // The result is a ticket: has_read(ticket) becomes true once the request is persisted.
+  // Saves a client's remove request until the offline nodes return. To learn whether the request is
+  // persisted yet, pass the returned number to has_read().
   uint64_t defer(const std::string& tenant, const std::string& digest, wire::Defer request);
-  // Queues a request that tells a node to drop the namespace `digest`. Returns true if the request
-  // is already persisted.
+  // Saves a request that makes a node drop many blocks at once. Returns true once the request is
+  // persisted.
   //
-  // `digest` may also be wire::Missed::kEverything (all blocks) or kDisks (all blocks on SSD).
+  // `digest` selects the blocks to drop. It is a namespace's digest, wire::Missed::kDisks (all
+  // blocks on SSD), or wire::Missed::kEverything.
   bool defer_all(uint64_t epoch, const std::string& digest, uint64_t name = random_id().low);
-  // Returns the removals that this node missed while offline, even if it has restarted since.
+  // Returns the remove requests that are saved for this node, including those from before it
+  // restarted.
   std::vector<const wire::Missed*> missed_by(uint64_t epoch) const;
   void on_applied(uint64_t epoch, std::span<const uint64_t> names);
 
@@ -146,8 +149,8 @@ class MemberRecords {
   Writes take_writes();
   // Merges the data just read from etcd or the state file. Returns the keys of corrupt entries.
   //
-  // Set `rewound` if the state store has lost entries, for example after a restore from backup. The
-  // master then writes them again.
+  // Pass rewound=true if the state store has lost entries, for example because it was restored from
+  // a backup. The master then writes the lost entries again.
   std::vector<std::string> on_read(uint64_t ticket, const Stored& stored, bool rewound);
   void on_failure(std::string error) { error_ = std::move(error); }
 
@@ -162,7 +165,8 @@ class MemberRecords {
   struct Disk {
     uint64_t id = 0;
     DiskPosition position;
-    uint64_t order = 0;  // A more recently updated disk has a higher `order`.
+    // This sequence number sorts disks by their last update, oldest first.
+    uint64_t order = 0;
     void fields(auto& c) { c(id)(position)(order); }
   };
   void put(const Record& record);
@@ -182,8 +186,8 @@ class MemberRecords {
   std::map<uint64_t, Disk> disks_;  // The key is the disk's id.
   // deferrals_ holds the remove requests saved for offline nodes, by id (wire::Missed::name).
   std::map<uint64_t, Deferral> deferrals_;
-  // unstored_ holds the keys whose latest change is not persisted yet. The value is that change's
-  // sequence number.
+  // This map tracks the changes that are not persisted yet. It maps each changed key to the
+  // sequence number of its latest change.
   std::map<std::string, uint64_t> unstored_;
   uint64_t changes_ = 0, ticket_ = 0, taken_ticket_ = 0, read_ticket_ = 0;
   bool is_durable_ = false;

@@ -32,9 +32,8 @@ BlockKey key_in(std::string_view bytes) {
   return keys_in(bytes).front();
 }
 
-// A node reports its blocks in 64 groups, called stripes. This function applies one stripe's
-// changes to the master's index. It returns 0 on success, 1 for an unknown node, or 2 if the master
-// needs the whole stripe first.
+// Updates the master's index for one stripe, which is one of the 64 partitions of a node's blocks.
+// Returns 0 on success, 1 if the node is unknown, or 2 if the node must resend the whole stripe.
 int on_stripe(Master& master, uint32_t node, uint32_t stripe, bool whole, std::string_view keys,
               std::string_view held) {
   if (stripe >= kStripes || keys.size() != held.size() * kKeyBytes)

@@ -53,7 +53,8 @@ class BlockReader {
   }
 
  private:
-  // The next two functions return true if the destination buffers overlap each other.
+  // The next two functions parse the caller's buffers into blocks. They return true if they find
+  // output buffers that overlap.
   bool read_array(py::handle object);
   bool read_items(const py::tuple& items);
 

@@ -1,5 +1,5 @@
-// Buffers validates the Python objects passed to a call, describes their memory as blocks, and
-// keeps them alive. Everything in this header requires the GIL, except reading `blocks()`.
+// This file validates the buffers that Python passes to a call, and describes their memory as
+// blocks. Everything here requires the GIL, except reading `blocks()`.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -24,9 +24,9 @@ struct BufferRules {
   std::optional<std::string> dtype_name;  // If `dtype_name` is unset, any dtype is accepted.
 };
 
-// Buffers describes the memory of a call's blocks, and holds the Python objects that own it until
-// release() or destruction. The caller must keep it alive until the native work has ended, and must
-// hold the GIL when dropping the last reference.
+// This class describes the memory of a call's blocks. It keeps the underlying Python objects alive
+// until release() is called. An instance must outlive the C++ work that uses it, and must be
+// destroyed with the GIL held.
 class Buffers {
  public:
   // The Python caller can pass n blocks as an array of shape (n, ...), as one flat array, or as a
@@ -43,8 +43,8 @@ class Buffers {
 
   // Returns the memory of each block. The list is empty after release().
   const std::vector<BlockMemory>& blocks() const { return blocks_; }
-  // Returns the addresses that are checked for conflicts with other calls. For speed, a KV cache
-  // page is represented by its first byte.
+  // Returns the addresses that are used to detect whether two calls share a buffer. For speed, only
+  // the first byte of each KV cache page is listed.
   const std::vector<BlockMemory>& lent() const { return marks_.empty() ? blocks_ : marks_; }
   // Returns a handle to the blocks' GPU, or null if they are in CPU memory. GPU blocks must be
   // accessed through this handle.
@@ -54,8 +54,8 @@ class Buffers {
  private:
   Exports exports_;
   std::vector<BlockMemory> blocks_;
-  // marks_ lists the start address of each KV cache page. Comparing these addresses quickly shows
-  // whether two calls use the same page. The list is empty for ordinary arrays.
+  // This list holds the start address of each KV cache page, and is empty for ordinary arrays. It
+  // is used to detect whether two calls share a page.
   std::vector<BlockMemory> marks_;
   std::unique_ptr<DeviceUse> device_;
 };

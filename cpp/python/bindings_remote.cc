@@ -72,8 +72,8 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
   return std::make_shared<Store>(std::move(store));
 }
 
-// Serving holds what a server needs from its node or master: a factory for request handlers, the
-// number of SSDs, and the RDMA NICs.
+// This struct holds what a server needs from its node or master: a factory for request handlers,
+// the number of SSDs, and the RDMA NICs.
 struct Serving {
   OpenService open;
   size_t disks = 0;
@@ -96,8 +96,8 @@ std::shared_ptr<Revocations> revocations_of_node(bool in_cluster) {
   return revocations;
 }
 
-// Groups this host's physical NICs by their distance from the GPU, nearest first. Each group is a
-// tuple (name of the distance, NIC names).
+// Returns this host's physical NICs, grouped by their distance from the GPU. Each group is a tuple
+// (distance label, NIC names), and the nearest group comes first.
 py::list nics_near(const std::string& gpu, const std::string& root) {
   const Home home{{}, gpu, root};
   std::map<Nearness, py::list> groups;
@@ -108,7 +108,8 @@ py::list nics_near(const std::string& gpu, const std::string& root) {
   return ordered;
 }
 
-// ServerHandle owns a running server, and stops it on destruction, except in a forked child.
+// This class owns a running server. Its destructor stops the server, but only in the process that
+// started it.
 class ServerHandle {
  public:
   ServerHandle(std::shared_ptr<Node> node, const std::vector<std::string>& listen,

@@ -41,7 +41,7 @@ py::list uses(Master& master, bool own) {
   return all;
 }
 
-// Quotas maps each tenant to its limits on DRAM, SSD and pinned bytes.
+// This type maps each tenant to its limits on DRAM, SSD and pinned bytes.
 using Quotas = std::map<std::string, std::array<std::optional<uint64_t>, 3>>;
 void set_quotas(Master& master, const Quotas& quotas) {
   std::vector<wire::Quota> all;

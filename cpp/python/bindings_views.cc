@@ -13,8 +13,8 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// ViewHold keeps blocks leased while Python reads them in place through memoryviews. The lease ends
-// once the user has closed the lookup result (`Hit`) and released every memoryview.
+// This struct keeps blocks leased while Python reads them through memoryviews. The lease ends once
+// the lookup's result is closed and all its memoryviews are released.
 struct ViewHold {
   std::shared_ptr<Transport> store;
   std::shared_ptr<LeaseBatch> leases;
@@ -213,8 +213,8 @@ class Leases {
     return {reinterpret_cast<const char*>(&ticket), sizeof ticket};
   }
 
-  // Releases the lease, and returns whether it was still valid. Any open memoryview delays the
-  // release. It is safe to call this on a closed store.
+  // Releases the lease, and returns whether it was still valid. If memoryviews are still open, the
+  // lease lasts until they are closed. This may be called after the store is closed.
   bool release() {
     check_fork(store_->pid());
     if (released_) return held_;
@@ -227,8 +227,8 @@ class Leases {
                      [&] { held_ = transport_->release(*batch_) == Released::kHeld; });
     }
     transport_.reset();
-    // Drop the leased blocks now, because they would keep the node's shared memory mapped even
-    // after the node has died.
+    // `batch_` keeps the node's shared memory mapped. Drop it now, so that the memory can be freed
+    // if the node dies.
     batch_.reset();
     return held_;
   }
@@ -245,13 +245,13 @@ class Leases {
 
   const std::shared_ptr<Store> store_;
   std::shared_ptr<Transport> transport_;  // transport_ is null once the lease has been released.
-  // Another thread may set transport_ to null by calling release(). This reference to the transport
-  // stays valid as long as the store is open.
+  // This refers to the same object as transport_, but release() does not reset it. It is valid as
+  // long as the store is open.
   Transport& maker_ = *transport_;
   std::shared_ptr<LeaseBatch> batch_;  // batch_ holds the leased blocks until release() is called.
   std::vector<uint64_t> lengths_;
-  // awaited_[i] is true if block i was reported as a cache hit. If the block then fails to load,
-  // the flag is cleared, so that the failure is counted only once.
+  // The client counts how many cache hits later fail to load. These flags prevent it from counting
+  // a block twice.
   std::vector<bool> awaited_;
   std::mutex view_mutex_;  // view_mutex_ lets one thread at a time call make_view().
   std::shared_ptr<ViewHold> hold_;
@@ -343,8 +343,8 @@ class Grants {
 
 // ---- creating leases and grants -----------------------------------------------------------------
 
-// Calls `open` to lease or reserve blocks, and returns (transport, blocks). Release the blocks
-// through that transport, even if the store has since switched to another.
+// Calls `open` to lease or reserve blocks. Returns the transport that was used, and the blocks. The
+// caller must release the blocks through that same transport.
 auto open_batch(const Store& store, const Store::Call& call, const auto& open) {
   return call.run(store.should_release_gil(0), [&](Transport& to) {
     return std::pair(std::shared_ptr<Transport>(call.choice(), &to), open(to));
@@ -383,8 +383,8 @@ std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::b
   const auto opened =
       open_batch(*store, call, [&](Transport& to) { return to.reserve(put.request, limits); });
   Transport& transport = *opened.first;
-  // The wait for free space below can be interrupted. Create `grants` first, so that its destructor
-  // aborts the put in that case.
+  // Create `grants` before waiting for free space. If the wait is interrupted, the destructor of
+  // `grants` aborts the put.
   auto grants = std::make_shared<Grants>(store, transport, opened.second);
   without_gil_if(store->should_release_gil(0),
                  [&] { transport.reserve_more(*opened.second, chain, limits); });

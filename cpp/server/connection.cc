@@ -57,16 +57,18 @@ Connection::~Connection() {
   if (sending_ && sending_->reply.sent) sending_->reply.sent();
   if (sending_ && sending_->reply.unheard) sending_->reply.unheard();
   if (unheard_ && peer_->trails.severed(id_) >= last_.served) unheard_ = nullptr;
-  // The client may have missed our last reply, so release that reply's leases. Skip this on
-  // shutdown or token expiry, when the client may still be reading the leased blocks.
+  // If our last reply was lost, the client cannot release the leases in it, so release them here.
+  //
+  // If we are closing because of a shutdown or an expired token, keep the client's leases. The
+  // client may still be reading those blocks.
   if (unheard_ && !stopping_ && expired_at_ == kNever) unheard_();
   if (stage_ == Stage::kProof && !sending_ && !ended_here_ && !stopping_)
     log_unfinished_handshake();
   if (peer_ == nullptr) return;
   peer_->connections.fetch_sub(1);
   const bool was_over = over();
-  // A worker thread may still be copying a put's data by RDMA. Report the connection as closed only
-  // after that copy, or the client could retry the put too early.
+  // Once we report this connection as closed, the client may retry its put. A worker thread may
+  // still be copying that put's data, so delay the report until the copy ends.
   std::shared_ptr<void> ending(nullptr, [peer = peer_, id = id_, last = std::move(last_)](void*) {
     peer->trails.ended(id, last);
   });
@@ -82,8 +84,8 @@ Connection::~Connection() {
 // Logs that a client hung up during the handshake. This can indicate a wrong token, because clients
 // before kvstore 0.3 just hang up when the tokens differ.
 void Connection::log_unfinished_handshake() {
-  // A shared-memory client probes the Unix socket to see whether its node is on this host. It hangs
-  // up if another node answers, which is not worth logging.
+  // A shared-memory client hangs up if it finds the wrong node behind the Unix socket. That is
+  // normal, so do not log it.
   if (hello_.wants_memory && version_ >= 3) return;
   if (hello_.wants_memory || version_ >= 3) {
     parts_.log_event("info", "connection closed", named("the client hung up during the handshake"));
@@ -150,7 +152,8 @@ bool Connection::advance(Nanos now) {
     Step step = Step::kOn;
     if (sending_) {
       step = flush(&turn);
-      // Return to epoll after a reply, because reading the socket now would usually find nothing.
+      // We have just sent a reply, so the next request has probably not arrived yet. Wait for it in
+      // epoll.
       if (step == Step::kOn && input_.empty() && !stopping_) return true;
     } else if (again_ != nullptr || slow_) {
       return true;
@@ -209,8 +212,8 @@ Connection::Step Connection::receive(uint64_t* turn) {
   count_in(moved.bytes);
   *turn -= std::min<uint64_t>(*turn, moved.bytes);
   has_moved();
-  // New input normally proves that the client got our last reply. With failover it does not,
-  // because the client sends pings while it waits.
+  // A client without failover sends nothing while it waits for a reply. Any input from such a
+  // client therefore proves that our last reply arrived.
   if (!may_fail_over_) unheard_ = nullptr;
   input_.erase(input_.begin(), input_.begin() + static_cast<ptrdiff_t>(used_));
   used_ = 0;
@@ -363,8 +366,9 @@ Reply Connection::challenge() {
   };
   challenge_.proof = prove(secrets_.front());
   if (secrets_.size() > 1) challenge_.other_proofs.push_back(prove(secrets_.back()));
-  // The client may still be using a revoked token. Prove that we know that token too, or the client
-  // would hang up before we can send the "token revoked" error.
+  // A client hangs up unless the server proves that it knows the client's token. Include a proof
+  // for the last revoked token, so that a client with that token stays to receive the "token
+  // revoked" error.
   if (!revoked_secret_.empty()) challenge_.other_proofs.push_back(prove(revoked_secret_));
   stage_ = Stage::kProof;
   return reply_with(challenge_);
@@ -473,7 +477,7 @@ void Connection::handle_request(const wire::FrameHeader& header, std::span<const
   }
   request_type_ = header.type;
   request_at_ = monotonic_now();
-  // Nodes and masters list their sessions in the same way, so this shared code answers for both.
+  // Handle the "list sessions" request here, because nodes and masters answer it in the same way.
   if (header.type == wire::Type::kSessions) {
     send(body.empty() && header.payload_bytes == 0
              ? reply_with(parts_.peers.list(*peer_, now))

@@ -6,9 +6,11 @@
 //   3. The client sends Proof.
 //   4. The server sends Welcome.
 //
-// After the handshake, the client sends one request at a time. Each has a header, a body and an
-// optional payload of block data. Payloads move directly between the socket and the node's memory
-// pool. The connection closes when its token is rotated out or revoked.
+// After the handshake, the client sends one request at a time. A request has a header, a body and
+// an optional payload of block data. Payloads move directly between the socket and the node's
+// memory pool.
+//
+// The server closes a connection when the client's token is no longer valid.
 //
 // A Connection may be used only on its event loop's thread. Its destructor closes the socket, and
 // frees whatever the current request holds.
@@ -61,12 +63,12 @@ struct ServerParts {
   std::function<void(uint64_t connection, std::function<std::optional<Reply>()> work)> run_slowly;
   // This callback watches a client's process, and ends the session when that process dies.
   std::function<void(const std::shared_ptr<Peer>&)> watch;
-  // This callback makes all event loops close their obsolete connections: those that a client has
-  // abandoned in a failover, and those whose session has ended.
+  // This callback makes all event loops close their obsolete connections. A connection is obsolete
+  // once its session has ended or its client has abandoned it.
   std::function<void()> sweep;
 };
 
-// Sending tracks the progress of a reply that is being written to the socket.
+// This struct tracks the progress of a reply that is being written to the socket.
 struct Sending {
   std::array<uint8_t, wire::kHeaderBytes> header;
   Reply reply;
@@ -98,7 +100,8 @@ class Connection {
   bool over() const {
     return peer_ != nullptr && (peer_->over.load() || peer_->trails.severed(id_));
   }
-  // Stops accepting requests. A waiting request, such as a put that needs free space, is refused.
+  // Stops accepting requests. If the current request is waiting, for example for free space, it is
+  // refused.
   void stop_after_reply(Nanos now);
 
  private:
@@ -164,8 +167,8 @@ class Connection {
   wire::Hello hello_;
   wire::Challenge challenge_;
   std::shared_ptr<Peer> peer_;
-  // may_fail_over_ is true if the client might retry a request over another network path. We assume
-  // so if this node has several addresses, or once the client has sent a Ping.
+  // This flag is true if the client might retry a request over another network path. It is set if
+  // the node has several addresses or the client has sent a Ping.
   bool may_fail_over_ = !parts_.paths.empty();
   // path_ counts the traffic on this connection's network path. It is null until a Ping from the
   // client identifies the path.
@@ -187,15 +190,15 @@ class Connection {
   std::optional<SinkCursor> cursor_;
   std::function<std::optional<Reply>()> again_;
   bool slow_ = false;
-  // The connection may close while a worker thread is still copying data by RDMA. fetching_ lets
-  // the destructor postpone its cleanup until the copy is done.
+  // This pointer is valid while a worker thread is copying a put's data by RDMA. The destructor
+  // uses it to postpone cleanup until that copy is done.
   std::weak_ptr<std::shared_ptr<void>> fetching_;
   std::optional<Sending> sending_;
-  // If the last reply is lost, the client cannot release the leases granted in it. The server then
-  // calls unheard_ to release them.
+  // This callback releases the leases that our last reply granted. It is called if the client may
+  // not have received that reply.
   std::function<void()> unheard_;
-  // Blocks that are sent without a copy must stay unchanged until the client has read them. A Loan
-  // protects the blocks of one reply until the client confirms receipt.
+  // A Loan keeps the blocks of a zero-copy reply unchanged until the client confirms that it has
+  // received them.
   struct Loan {
     uint64_t request;
     Nanos deadline;

@@ -1,8 +1,8 @@
 // This file implements the server's side of network failover, in which a client moves from a broken
 // connection to a working one. The interrupted request must not take effect twice.
 //
-// When connection A breaks, the client sends a Sever message over connection B. The server closes
-// A, so that any bytes still in flight on A have no effect.
+// When a connection breaks, the client uses another connection to send a `Sever` message. The
+// server then closes the broken connection, so that data that arrives late has no effect.
 //
 // The server's answer, Severed, names the last request served on the broken connection. From this,
 // the client knows whether to resend its request. For a non-idempotent request, Severed also

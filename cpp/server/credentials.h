@@ -1,5 +1,5 @@
-// Credentials gives the cluster and tenant tokens that a server currently accepts.
-// All methods are thread-safe, and copies of a Credentials share the same state.
+// The Credentials struct provides the access tokens that a server currently accepts. All methods
+// are thread-safe. Copies of the struct share the same state.
 #pragma once
 
 #include <memory>

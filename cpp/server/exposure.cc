@@ -16,8 +16,8 @@ constexpr uint64_t kPieceFramesMax = (uint64_t{1} << 30) / kFrameBytes;
 constexpr uint64_t kPiecesFew = 16;
 constexpr std::chrono::milliseconds kLookAtPool{5};
 
-// The pool is registered for RDMA in pieces, and this function returns their size. It aims for at
-// most 1 GiB per piece, but must stay within the protocol's limit of 4,096 pieces.
+// Returns the size of the pieces in which the pool is registered for RDMA. A piece is normally at
+// most 1 GiB. A huge pool needs larger pieces, because the protocol allows only 4,096 of them.
 uint64_t piece_bytes_of(uint64_t frames) {
   const auto share = [&](uint64_t pieces) { return (frames + pieces - 1) / pieces; };
   return kFrameBytes *
@@ -89,7 +89,7 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
   reached.blocks = reinterpret_cast<uintptr_t>(node_->segment().data());
   reached.piece_bytes = piece_bytes_;
   bool registering = false;
-  // add_keys adds one NIC's RDMA remote keys to the reply.
+  // This lambda adds the RDMA remote keys of one NIC to the reply.
   const auto add_keys = [&](Port& port, const std::shared_ptr<Fabric>& fabric) {
     const Regions* const regions = when_made(in_pieces ? port.pieces : port.whole,
                                              [=, this] { return lend(*fabric, in_pieces); });
@@ -115,8 +115,8 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
     reached.address = general->fabric->address();
     reached.key = add_keys(ports_.back(), general->fabric);
   }
-  // While the pool is being registered, old clients must wait. Newer clients get the addresses now,
-  // and ask for the remote keys later.
+  // The remote keys are not available until the pool is registered. An old client must wait for
+  // them. A newer client gets a reply without keys, and asks again later.
   if (registering && !in_pieces) return std::nullopt;
   if (registering) reached.pieces.clear();
   return reached;
@@ -128,8 +128,8 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
 
 Exposure::Regions Exposure::lend(Fabric& fabric, bool in_pieces) const {
   const std::span<uint8_t> pool(node_->segment().data(), node_->segment().bytes());
-  // Wait until the node has faulted in all of the pool's pages. Otherwise RDMA registration would
-  // fault them in itself, on this thread's NUMA node and regardless of memory pressure.
+  // Wait until the node has allocated all pages of the pool. Registering the pool earlier would
+  // allocate the missing pages, without regard to NUMA placement or memory pressure.
   while (node_->pool().capacity_bytes() < pool.size() && !ending_.load())
     std::this_thread::sleep_for(kLookAtPool);
   const std::string who = fabric.nic().empty() ? "UCX" : "the NIC " + fabric.nic();

@@ -37,11 +37,11 @@ class Exposure {
   Exposure& operator=(const Exposure&) = delete;
 
   const Fabrics& nics() const { return nics_; }  // Returns the node's RDMA NICs, if any.
-  // Returns the UCX context of this NIC. If there is no such NIC, returns the node's fallback
-  // context, or null if that is not open yet.
+  // Returns the UCX context for NIC number `nic`. If the number is out of range, returns a
+  // general-purpose context, which is null until it has been opened.
   std::shared_ptr<Fabric> fabric(uint8_t nic);
-  // Returns the UCX addresses and remote keys that a client needs to read the pool. Until setup is
-  // complete, the result is nullopt or has no keys, and the client must ask again.
+  // Returns the UCX addresses and remote keys that a client needs to read the pool. While the pool
+  // is still being registered, no keys are returned, and the client must ask again.
   std::optional<wire::Reached> reach(bool by_nic, bool in_pieces);
 
   // num_probes is the number of RDMA connection tests that clients are running right now.
@@ -53,8 +53,8 @@ class Exposure {
     std::shared_ptr<Fabric> fabric;
     std::string why;
   };
-  // Regions lists the pool's RDMA memory regions on one NIC. It is empty if registering them
-  // failed.
+  // This type lists the memory regions that are registered with one NIC. An empty list means that
+  // registration failed.
   using Regions = std::vector<std::unique_ptr<Fabric::Region>>;
   struct Port {
     std::shared_future<Regions> pieces, whole;
@@ -68,8 +68,8 @@ class Exposure {
   const uint64_t piece_bytes_;
   std::atomic<bool> ending_{false};
   std::mutex mutex_;  // mutex_ guards the fields below.
-  // general_ is a fallback UCX context for clients without RDMA, and for kvstore 0.2 clients. An
-  // RDMA node opens it only on demand, to avoid registering the pool once more.
+  // This UCX context serves clients without RDMA, and kvstore 0.2 clients. It needs its own
+  // registration of the pool, so a node with RDMA opens it only on demand.
   std::shared_future<Opened> general_;
   // ports_[i] holds the memory registered with NIC i. An extra entry at the end is for general_.
   std::vector<Port> ports_;

@@ -1,5 +1,5 @@
-// Latencies keeps histograms of a server's request latency, from a request's arrival to the last
-// byte of its reply. All methods are thread-safe.
+// The Latencies class keeps histograms of request latency. Latency is measured from a request's
+// arrival to the last byte of its reply. All methods are thread-safe.
 #pragma once
 
 #include <algorithm>

@@ -18,11 +18,12 @@ constexpr int kEventsAtOnce = 64;
 // kSpin is how long an active event loop busy-polls before it sleeps. Hosts with one or two CPUs
 // never busy-poll.
 constexpr Nanos kSpin = kMillisecond / 20;
-constexpr int kParkedPause = 1;  // Waiting requests are retried at this interval, in milliseconds.
+// A request that has to wait is retried at this interval, in milliseconds.
+constexpr int kParkedPause = 1;
 // Epoll id 0 is the wake-up event, and the listeners' ids start at 1.
 constexpr uint64_t kWakeId = 0;
-// Epoll ids from kFirstWatch upward are used to watch local clients' processes. Ids from 1 << 32
-// upward are used for connections.
+// This is the first epoll id for watching client processes. The ids of connections start higher, at
+// 1 << 32.
 constexpr uint64_t kFirstWatch = uint64_t{1} << 31;
 
 uint32_t interest(Connection::Wants wants) {
@@ -252,8 +253,8 @@ void Loop::accept_all(Descriptor& listener) {
   try {
     spare_ = std::make_unique<Event>();
   } catch (const std::system_error&) {
-    // The spare file descriptor could not be reopened. Without it we cannot refuse the next client,
-    // which has to wait in the listen backlog.
+    // There is no file descriptor left to keep in reserve. New clients will have to wait in the
+    // listen backlog.
     spare_ = nullptr;
   }
   if (refused) return;
@@ -277,8 +278,8 @@ void Loop::tick(Nanos now) {
     control(epoll_.fd(), EPOLL_CTL_MOD, listeners_[i].fd(), i + 1, EPOLLIN);
 }
 
-// Calls step(connection) if the connection still exists, and closes it if `step` returns false.
-// Running out of memory also closes only this connection, instead of crashing the process.
+// Calls `step` on the connection with this id, if it still exists. Closes the connection if `step`
+// returns false or runs out of memory.
 template <class Step>
 void Loop::advance(uint64_t id, Step&& step) {
   const auto at = connections_.find(id);

@@ -60,8 +60,8 @@ class Loop {
   const std::function<void()> closed_;
   Descriptor epoll_;
   Event wake_;
-  // This file descriptor is held in reserve. If the process runs out of descriptors, closing it
-  // lets the loop accept a waiting connection in order to refuse it.
+  // This file descriptor is held in reserve. It lets the loop turn new clients away even when the
+  // process has run out of descriptors.
   std::unique_ptr<Event> spare_;
   std::vector<Descriptor> listeners_;
   struct Served {
@@ -76,8 +76,8 @@ class Loop {
   std::unordered_map<uint64_t, std::shared_ptr<Peer>> watched_;
   uint64_t next_watch_ = 0;
   Nanos next_look_ = 0;  // The deadlines of all connections are next checked at this time.
-  // The loop stops accepting connections for a while when file descriptors run out. accept_again_
-  // is the end of that pause, or zero if there is no pause.
+  // When file descriptors run out, the loop stops accepting connections until this time. The value
+  // is normally zero.
   Nanos accept_again_ = 0;
   bool spinning_ = false;  // The loop busy-polls if its last wait was short.
   bool stopping_seen_ = false;

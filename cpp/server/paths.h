@@ -1,6 +1,5 @@
-// This file has the server's state for network failover (wire/wire_paths.h). PathCounters counts
-// the traffic on one address or NIC. Trails remembers how a client's connections ended. Both are
-// thread-safe.
+// This file defines the state that a server keeps for network failover (wire/wire_paths.h). Both of
+// its types are thread-safe.
 #pragma once
 
 #include <atomic>
@@ -24,22 +23,23 @@ struct PathCounters {
   std::atomic<bool> down{false};
 };
 
-// Trails tracks a session's open and recently closed connections, so that a client that fails over
-// can learn whether its last request was served.
+// This class tracks a session's open and recently closed connections. After a connection breaks, it
+// can tell the client whether the last request was served.
 class Trails {
  public:
   void opened(uint64_t connection);
   void ended(uint64_t connection, wire::Severed last);
   void sever(const wire::Sever& message);
-  // If the client has abandoned this connection, returns the id of the last reply that it received.
-  // Otherwise returns nullopt.
+  // Returns the id of the last reply that the client received before it abandoned this connection.
+  // Returns nullopt if the connection was not abandoned.
   std::optional<uint64_t> severed(uint64_t connection) const;
   // Returns the last request served on a closed connection, or nullopt while it is still open.
   std::optional<wire::Severed> outcome(uint64_t connection) const;
 
  private:
   mutable std::mutex mutex_;  // mutex_ guards the fields below.
-  // open_ maps each open connection to the value that severed() returns for it.
+  // This map has one entry per open connection. The value is nullopt until the client abandons the
+  // connection (see severed()).
   std::map<uint64_t, std::optional<uint64_t>> open_;
   size_t kept_bytes_ = 0;
   // Only the most recently closed connections are remembered.

@@ -11,8 +11,8 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kTenantsNamespacesMax = 4096, kTenantsPartSizesMax = 32;
-// The limit on a tenant's namespaces resets every day. Old namespaces cost little, because they
-// expire when idle.
+// A tenant may open only a limited number of namespaces per day. A lifetime limit is not needed,
+// because idle namespaces expire.
 constexpr Nanos kNamespacesPeriod = 86'400'000 * kMillisecond;
 
 bool dead(const PeerProcess& process) {

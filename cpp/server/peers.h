@@ -1,5 +1,5 @@
-// Peers owns the client sessions of a server. A client's first connection, called the control
-// connection, opens the session with enter(). Extra connections for data attach with join(). The
+// The Peers class owns the client sessions of a server. A client's first connection opens the
+// session, and is called the control connection. The client may add more connections for data. The
 // session normally ends when the control connection closes.
 //
 // A shared-memory client may still hold reserved blocks, zero-copy views or pins after it
@@ -87,15 +87,16 @@ class Peers {
  private:
   void end(Peer& peer);
 
-  // This struct lists the namespaces and part sizes (bytes per checksum) that a tenant has used.
-  // Both are limited, so that one tenant cannot fill the server's fixed-size tables.
+  // This struct records which namespaces and checksum chunk sizes a tenant has used. The server
+  // limits their number, so that one tenant cannot fill the server's fixed-size tables.
   struct Names {
     std::set<std::string> digests;
     std::set<uint64_t> part_sizes;
-    Nanos since = 0;  // The tenant's daily namespace limit was last reset at this time.
+    // A tenant's namespaces are counted per day. This is the time at which the current count began.
+    Nanos since = 0;
   };
-  // Records a new client's namespace and part size. Returns false if its tenant would have too many
-  // of either.
+  // Counts a new client's namespace and checksum chunk size against its tenant's limits. Returns
+  // false if a limit would be exceeded.
   // REQUIRES: mutex_ is held.
   bool may_name(const wire::Hello& hello, const std::string& digest);
 
