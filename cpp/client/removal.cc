@@ -10,7 +10,8 @@ void Removal::on_list(MemberList list, Nanos now) {
   list_ = std::move(list);
   asks_master_ = list_.fresh;
   blocking_.clear();
-  // A newly started master needs time to learn of all nodes. Extend the deadline by that time.
+  // A master that has just started does not know all nodes yet. Wait for it, and do not count this
+  // wait against the timeout.
   if (list_.complete_in > 0) {
     if (!std::exchange(waited_for_members_, true))
       deadline_ = later(now + std::min(list_.complete_in, timing.master.settling), timeout_);
@@ -54,7 +55,7 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
   is_not_journaled_ = missing.empty() && step_ == Step::kFailed;
 }
 
-// An offline node may rejoin just as the client removes blocks. This order makes the race safe:
+// A node that is just rejoining the cluster must not miss a remove request. This order ensures it:
 //   - The client stores its request on the master, and then reads the node list.
 //   - The node joins the list, and then reads the stored requests.
 // Either the node sees the request, or the client sees the node and retries.
@@ -64,8 +65,8 @@ void Removal::finish(Nanos now) {
   // the master, and a returning node drops all blocks of older versions.
   if (kind_ == Kind::kClear && (list_.fresh || away_.empty())) return;
   if (!list_.fresh) {
-    // No master answered, and our cached node list may be stale. Check it against the nodes' own
-    // lists, by comparing hashes.
+    // No master answered, so we used a cached list of the cluster's nodes. Check that the list is
+    // still current, by comparing its hash with the hashes that the nodes sent.
     const auto differs = [&](auto& node) {
       return node.second != 0 && node.second != list_.member_records;
     };

@@ -1,6 +1,5 @@
-// Three operations must reach every node of a cluster: remove, unpin and clear. Removal is the
-// client's state machine for one such operation. The caller performs the action that step()
-// returns, and reports the result.
+// The Removal class is a state machine for sending one request (remove, unpin or clear) to every
+// node. It does no I/O itself: step() tells the caller what to do next.
 //
 // A client removes blocks from a cluster in four steps:
 //   1. Ask the master for the list of nodes.
@@ -8,15 +7,15 @@
 //   3. Repeat until no new node appears, because a new node may have copied the blocks.
 //   4. If some nodes are offline, ask the master to pass the request on when they return.
 //
-// A node is offline once the master drops it from the node list. With a persistent list
-// (master/member_records.h), a node is also offline as soon as its process dies.
+// A node counts as offline once the master has dropped it from the cluster. If the master persists
+// its node list (master/member_records.h), a dead node counts as offline immediately.
 //
-// An unreachable node may still be serving blocks to other clients. A remove or clear therefore
-// fails until the master declares the node offline.
+// If this client cannot reach a node, other clients may still be reading blocks from it. Remove and
+// clear requests therefore fail until the master declares that node offline.
 //
 // An unpin succeeds even if a node is unreachable. The master delivers it to that node later.
 //
-// Threads: an object belongs to one thread. It does no I/O, and callers pass the time.
+// Threads: an object belongs to one thread. It reads no clock; callers pass `now`.
 #pragma once
 
 #include <map>
@@ -42,8 +41,7 @@ struct MemberList {
   // If true, the master can keep a remove request for an offline node, and deliver it when the node
   // returns. This needs wire version 4 or later.
   bool defers = false;
-  // `member_records` is the master's hash of the node list. This field and those below come from
-  // the master's reply; see wire::Located.
+  // The fields below are copied from the master's reply, and are documented in wire::Located.
   uint64_t member_records = 0;
   bool any_forgotten = false;
   Nanos complete_in = 0;
@@ -61,8 +59,8 @@ class Removal {
   Step step() const { return step_; }
   Nanos deadline() const { return deadline_; }
 
-  // Returns true if the caller should fetch the node list from the master. After a failed fetch it
-  // returns false, and the caller uses its cached list.
+  // Returns true if the caller should fetch the node list from the master, and false if it should
+  // use its cached list.
   bool asks_master() const { return asks_master_; }
   void on_list(MemberList list, Nanos now);
 
@@ -71,8 +69,8 @@ class Removal {
     enum Result : uint8_t {
       kSilent,
       kApplied,
-      // The node applied the request, but may forget it in a restart. This happens if its journal
-      // is unwritable, or if an unpin arrives during startup, before all pins are restored.
+      // The node applied the request, but the change may not last. For example, the node could not
+      // write its journal, or it received an unpin while it was still restoring pins at startup.
       kMayNotLast,
       kNobodyListens,  // Every address of the node refused the connection.
       kOtherProcess,   // A different node process now answers at the address.
@@ -120,8 +118,8 @@ class Removal {
   Step step_ = Step::kList;
   MemberList list_;
   std::vector<MemberList::Node> targets_;
-  // `reached_` has an entry for each node that we are done with. It maps the node's id to the
-  // membership hash in its reply, or to 0 if there was none.
+  // `reached_` holds the ids of the nodes that we need not contact again. Each id maps to that
+  // node's hash of the cluster membership, or to 0 if the node sent no hash.
   std::map<uint64_t, uint64_t> reached_;
   // `away_` maps the id of each node that missed the request to the node's address.
   std::map<uint64_t, std::string> away_;

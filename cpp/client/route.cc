@@ -61,7 +61,8 @@ std::vector<Address> each_master(std::span<const Address> masters, const Deadlin
     const bool six = std::ranges::all_of(ips, is_ipv6);
     const bool both = !six && std::erase_if(ips, is_ipv6) > 0;
     if (ips.size() < 2) ips.clear();
-    // If the host has both IPv4 and IPv6 addresses, list its name too. Dialling a name tries both.
+    // For a dual-stack host, `ips` now lacks the IPv6 addresses. Add the host name, so that the
+    // client can still connect over IPv6.
     if (ips.empty() || both) ips.push_back(master.host);
     for (const std::string& ip : ips) add({ip, master.port, master.path});
   }

@@ -8,8 +8,8 @@ namespace {
 // Sends an unpin to one node.
 Io unpin_at(NodeSession& session, const SessionPins::Place& place, std::vector<BlockKey> keys,
             wire::Applied* applied) {
-  // If the pin ended with its session, send nothing. Before wire version 5, an extra unpin could
-  // release a persistent pin by mistake.
+  // If the session that made the pin has ended, the pin is already gone, so send nothing. An old
+  // node (before wire version 5) could otherwise release a persistent pin by mistake.
   if (place.owner == 0 && session.incarnation() != place.incarnation) return Io::kDone;
   Exchange exchange(session, session.default_wait());
   if (exchange.ok() && (place.owner == 0 ? exchange.incarnation() == place.incarnation

@@ -17,8 +17,8 @@ class SessionPins {
   struct Place {
     std::weak_ptr<NodeSession> session;
     uint64_t incarnation = 0;
-    // A pin with a TTL outlives its session. `owner` identifies the client to the node, so that the
-    // client can still release the pin after reconnecting. It is 0 for pins without a TTL.
+    // `owner` is a client id that survives reconnects. The client needs it to release a pin that
+    // has a TTL, because such pins outlive the session. For other pins, `owner` is 0.
     uint64_t owner = 0;
     bool operator<(const Place& other) const {
       const std::pair own(incarnation, owner), others(other.incarnation, other.owner);
@@ -34,11 +34,11 @@ class SessionPins {
     std::vector<BlockKey> others;  // `others` lists the keys that this client has not pinned.
     Io failure = Io::kDone;        // If a node did not answer, this field has the error.
   };
-  // Releases one pin per key: newest first, TTL pins last. If `retries` is true, a failed unpin can
-  // be tried again later.
+  // Unpins each key once. If `retries` is true and a node does not answer, its pins stay on record
+  // so that the caller can try again.
   Unpinned end(KeySpan keys, bool retries);
 
-  // Drops the pin records of blocks that this client has removed.
+  // Forgets the pins on these keys. Call this after removing the keys from the store.
   void forget(KeySpan keys);
   void forget_all();
 

@@ -20,8 +20,8 @@ class Speed {
   // Returns how long the node has recently taken to transfer `bytes`, or 0 if that is unknown.
   Nanos usual(uint64_t bytes) const;
 
-  // Records the start of a call. A call to a slow node may serve as a recovery probe. Other calls
-  // then keep avoiding that node.
+  // Call this before each put or get. It limits how often the client retries a slow node to see
+  // whether it has recovered.
   void begin(uint64_t bytes, Nanos now);
   // Very short calls never count as slow.
   static bool may_be_slow(Nanos took) { return took >= timing.cluster.slow_call; }
@@ -38,9 +38,10 @@ class Speed {
   mutable std::mutex mutex_;  // This mutex guards the members below.
   // Calls are grouped by size. `ns_a_byte_` is each group's moving average of the time per byte.
   std::array<double, kSizes> ns_a_byte_{};
-  std::array<unsigned, kSizes> strikes_{};  // Each size class counts its consecutive slow calls.
-  // A node may be slow only for large calls. `slow_size_` is the smallest size class that was slow.
-  // Smaller calls cannot show that the node has recovered.
+  // `strikes_` is the number of consecutive slow calls in each size class.
+  std::array<unsigned, kSizes> strikes_{};
+  // `slow_size_` is the smallest size class in which the node was slow. The node counts as
+  // recovered once it answers a call of at least that size quickly.
   size_t slow_size_ = 0;
   Nanos pause_ = 0;
 };

@@ -24,7 +24,7 @@ Transfers::~Transfers() {
 CallLimits Transfers::in_background(CallLimits limits, Kind kind, bool idle) {
   const Nanos now = monotonic_now(), timeout = limits.deadline - now;
   limits.traffic = &traffic_;
-  // A save pauses to let loads go first. Limit the pause, so that constant loads cannot starve it.
+  // Loads have priority over saves. Limit how long a save waits for them, so that it cannot starve.
   if (kind == Kind::kSave && limits.waits)
     limits.yield_until = now + std::min(timeout / 4, timing.call.save_yield);
   if (idle && limits.waits) limits.idle_timeout = timeout;
@@ -118,8 +118,8 @@ void Transfers::finish(const std::shared_ptr<Transfer>& transfer) {
     running_.remove(transfer);
     finished_.push_back(transfer);
     transfer->done.store(true);
-    // Signal under the lock. Otherwise drain() could collect the transfer first, and the signal
-    // would cause a spurious wakeup.
+    // Signal while holding the lock, so that the event never fires for a transfer that drain() has
+    // already collected.
     if (watched_.load()) finished_event_.signal();
   }
   finished_one_.notify_all();
@@ -176,8 +176,8 @@ void Transfers::cancel(Transfer& transfer) {
   waiting.erase(at);
   running_.push_back(queued);
   lock.unlock();
-  // work() must still run, because it fills in the transfer's result. It sees the `cancelled` flag
-  // and returns at once, so this thread does not block.
+  // Even a cancelled transfer needs a result, which its work() function fills in. That function
+  // sees the `cancelled` flag and returns without blocking.
   queued->work(*queued);
   finish(queued);
   if (!transfer.is_save) traffic_.loads.fetch_sub(1);

@@ -1,4 +1,4 @@
-// Transfers runs store calls in the background.
+// The Transfers class runs a client's lookups, loads and saves on background threads.
 //
 // submit() queues a transfer, a worker thread runs it, and wait() or drain() collects the result.
 // Every transfer finishes exactly once, even if it is cancelled.
@@ -38,8 +38,9 @@ struct Transfer {
   std::atomic<bool> cancelled{false};
   std::atomic<bool> done{false};
   bool is_save = false;
-  // A long prompt is saved in pieces. One piece's `end` id is the next piece's `prefix` id. Saving
-  // the pieces in that order avoids resending earlier keys (node/registered_prefixes.h).
+  // A long prompt is saved by several transfers. Running them in order avoids resending keys
+  // (node/registered_prefixes.h). These ids give the order: each transfer's `prefix` equals the
+  // previous transfer's `end`.
   struct Ids {
     uint64_t prefix = 0, end = 0;
   } chain;
@@ -73,11 +74,11 @@ class Transfers {
   // thread. Returns null if kFinishedMax results are already waiting to be collected.
   std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, bool here,
                                    Kind kind = Kind::kSave, Transfer::Ids chain = {});
-  // Returns the time limits for a background call. If `idle` is true, progress on any background
-  // transfer restarts the call's timeout.
+  // Returns the time limits for a background call. If `idle` is true, the call does not time out
+  // while any background transfer is making progress.
   CallLimits in_background(CallLimits limits, Kind kind, bool idle);
-  // Lets an urgent save jump the queue. Until it is done, no save pauses for loads, so a worker
-  // becomes free sooner.
+  // Marks a save as urgent, and moves it ahead of the other saves. Until it finishes, loads lose
+  // their usual priority over saves.
   void hurry(Transfer& transfer);
   // Waits for the transfer, and returns false on timeout. After a successful wait, drain() no
   // longer returns the transfer.
@@ -94,7 +95,7 @@ class Transfers {
   int event_fd();
   // Returns the descriptor that wakes an event loop while it awaits a transfer.
   int await_fd() const { return await_event_.fd(); }
-  // Sets whether every finished transfer also signals await_fd().
+  // While `awaiting` is true, each transfer signals await_fd() when it finishes.
   void set_awaiting(bool awaiting) { awaiting_.store(awaiting); }
 
  private:

@@ -15,13 +15,13 @@ class TransportChoice {
                   std::function<bool()> is_cluster)
       : first_(std::move(node)), cluster_(std::move(cluster)), is_cluster_(std::move(is_cluster)) {}
   ~TransportChoice() {
-    // The single-node and cluster clients share one session. End it properly here, or the unused
-    // client's destructor would drop it without telling the server.
+    // The single-node and cluster clients share one session. Close it cleanly before destroying
+    // either client, so that the server is notified.
     if (cluster_ != nullptr) current().end();
   }
 
-  // Returns the active client (single-node or cluster). The first handshake may change the choice,
-  // so use call() for anything that may connect.
+  // Returns the client that is in use: the single-node client or the cluster client. This can
+  // change on the first connection, so run any operation that may connect through call().
   //
   // A lease or write reservation must be released through the client that obtained it.
   Transport& current() const { return cluster_ != nullptr && is_cluster_() ? *cluster_ : *first_; }
@@ -29,8 +29,8 @@ class TransportChoice {
   // object stays the same when we switch from the single-node client to the cluster client.
   Loans& loans() const { return first_->loans(); }
 
-  // Runs `work` on the active client. If the server turns out to be a master, the single-node
-  // client transfers nothing, and `work` runs again on the cluster client.
+  // Runs `work` on the current client. If the single-node client finds that its server is really a
+  // master, it transfers nothing. This function then retries with the cluster client.
   template <class Work>
   auto call(const Work& work) const {
     while (true) {

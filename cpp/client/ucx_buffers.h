@@ -23,9 +23,8 @@ class UcxBuffers {
     std::shared_ptr<void> loan{};  // The buffer is released when this pointer is destroyed.
     explicit operator bool() const { return slots.memory != nullptr; }
   };
-  // Borrows a staging buffer for one transfer. `path` selects the local NIC, and is nullopt for
-  // TCP. `gpu` is null for blocks in host memory. If RDMA registration fails, this method marks the
-  // NIC as failed and returns an empty Buffer.
+  // Borrows a staging buffer for one transfer, or returns an empty Buffer if RDMA registration
+  // fails. `path` selects the local NIC (nullopt for TCP). `gpu` is null for blocks in host memory.
   //
   // REQUIRES: the GPU's CUDA context is current. Otherwise UCX 1.16 to 1.18 treats GPU memory as
   // host memory.

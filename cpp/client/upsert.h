@@ -24,14 +24,14 @@ namespace kvstore {
 
 struct UpsertView {
   bool any_held = true;
-  // `quiet` is true if the master can find every stored key. It is false during replica repair, for
-  // example, or when a node has an SSD tier.
+  // `quiet` is true if the cluster is in a steady state, in which the master knows every stored
+  // key. See wire::Located::quiet for the exact conditions.
   bool quiet = false;
-  // `needs_counter` is true if the master has no persistent node list. Such a master cannot tell a
-  // returning node that it missed an upsert.
+  // Normally the master tells a returning node about the upserts that it missed. `needs_counter` is
+  // true if the master cannot do that. See values/upsert_counter.h for the fallback.
   bool needs_counter = false;
-  // Nodes detect missed upserts through a counter (values/upsert_counter.h). `counter_raised` is
-  // true if this client has raised that counter since the node list last changed.
+  // `counter_raised` is true if this client has called raise_counter() since the cluster's node
+  // list last changed.
   bool counter_raised = false;
 };
 
@@ -40,15 +40,14 @@ struct UpsertView {
 class UpsertIo {
  public:
   virtual ~UpsertIo() = default;
-  // Selects the keys that the methods below work on. Their vectors have one entry per key.
+  // Looks up the keys whose indices are in `items`. The other methods then work on these keys.
   virtual UpsertView look(const std::vector<size_t>& items) = 0;
-  // An upsert removes the old values and then puts the new ones. check() runs first, and throws if
-  // either step is bound to fail, so that the old values are not lost for nothing.
+  // Throws if the upsert is certain to fail. This check runs before any old value is removed.
   virtual void check() = 0;
   // Removes the keys on every node, and returns which of them had a persistent pin.
   virtual std::vector<bool> remove() = 0;
-  // Raises a counter on every online node, so that an offline node can later see that it missed an
-  // upsert. Returns false if the node list has changed since the keys were looked up.
+  // Raises the upsert counter on every online node; see values/upsert_counter.h. Returns false if
+  // the cluster's node list has changed since look().
   virtual bool raise_counter() = 0;
   // Stores the new values, and pins value i if pinned[i] is set. Returns true for each key that
   // another client wrote first.
@@ -81,8 +80,7 @@ inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos time
   };
 
   UpsertView view = io.look(items);
-  // If all the keys are new, there are no old values to remove. Skipping that step saves a round
-  // trip to every node. The conflict check after the put is still needed.
+  // If all the keys are new, skip the removal of old values. This saves a round trip to every node.
   if (view.quiet && !view.any_held) {
     if (!view.needs_counter || view.counter_raised || io.raise_counter()) put_and_keep_conflicts();
     if (items.empty()) return items;
@@ -102,8 +100,8 @@ inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos time
   }
 }
 
-// Advances the upsert counter (values/upsert_counter.h) on all online nodes. The callback must
-// raise each node's counter to at least `to`, and return the highest counter.
+// Advances the upsert counter (values/upsert_counter.h) on all online nodes. `raise_at_all` must
+// raise each node's counter to at least `to`, and return the highest value on any node.
 inline void raise_upsert_counter(const std::function<uint32_t(uint32_t to)>& raise_at_all) {
   // The nodes' upsert counters may differ while another client is raising them. Start from the
   // highest one.

@@ -6,7 +6,8 @@
 namespace kvstore {
 namespace {
 
-// The table of refused blocks has one entry per 64 KiB of SSD capacity.
+// A hash table remembers the blocks that were not admitted to the SSD. It has one entry per 64 KiB
+// of SSD capacity.
 constexpr uint64_t kBytesPerMark = 64 << 10;
 constexpr double kDay = 86'400e9;
 // Unused write budget accumulates for at most ten minutes. The value is in nanoseconds.
@@ -19,7 +20,8 @@ constexpr double kReusedShare = 1.0 / 16;
 
 Admission::Admission(const Options& options, uint64_t capacity_bytes, Nanos now)
     : only_reused_(options.only_reused),
-      // At this rate, a day of steady writes plus one burst fits in the daily budget.
+      // The write budget refills a little below the daily limit. This leaves room for unused budget
+      // that carries over from the day before.
       bytes_per_ns_(options.budget * static_cast<double>(capacity_bytes) / (kDay + kBurst)),
       balance_max_(bytes_per_ns_ * kBurst),
       for_reused_(std::min(balance_max_ / 2, kReusedShare * static_cast<double>(capacity_bytes))),

@@ -21,8 +21,8 @@ class Admission {
   Admission(const Options& options, uint64_t capacity_bytes, Nanos now);
   bool admits_all() const { return refused_.empty(); }
   bool has_budget() const { return bytes_per_ns_ > 0; }
-  // Returns whether a block may be written to the SSD. `name` is a hash of its key. A block that
-  // was refused once is admitted the next time, because its return shows that it is in demand.
+  // Returns whether a block may be written to the SSD. `name` is a hash of its key. If a refused
+  // block is offered a second time, it counts as reused and is admitted.
   bool admits(uint64_t name, bool reused, bool tier_full, Nanos now);
   // Charges a write to the budget, or returns false if too little budget is left. Every write of
   // blocks must be charged here.

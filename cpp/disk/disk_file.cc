@@ -26,8 +26,8 @@ constexpr uint32_t kFormat = 1;
 constexpr Nanos kLockTimeout = 2'000 * kMillisecond;
 // Block data starts 1 MiB into the file, which leaves room for the header to grow.
 constexpr uint64_t kFirstRegion = uint64_t{1} << 20;
-// The data file is divided into about 64 equal regions. A large file has more, because a region is
-// at most 64 MiB.
+// The data file is divided into equal regions. Aim for this many, within the limits on a region's
+// size.
 constexpr uint64_t kRegionsWanted = 64;
 
 struct Header {
@@ -157,8 +157,8 @@ bool DiskFile::open_locked(const std::string& folder, Failure* failure) {
     descriptor_ = open_for_this_process(path_, 0);
   }
   if (descriptor_ < 0) return device_failed(failure, path_ + ": cannot be opened", errno);
-  // Locking is retried for a while, because a killed process holds its file lock until the kernel
-  // has finished its pending I/O.
+  // A process that was just killed keeps its file lock until its pending I/O finishes, so retry for
+  // a while.
   const Nanos until = monotonic_now() + kLockTimeout;
   while (flock(descriptor_, LOCK_EX | LOCK_NB) != 0) {
     if (errno != EWOULDBLOCK && errno != EINTR)

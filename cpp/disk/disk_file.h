@@ -1,8 +1,8 @@
 // DiskFile is the preallocated file that holds the blocks of one disk of the SSD tier.
 //
-// A separate journal lists the blocks in this file. An outdated journal would bring deleted blocks
-// back, so startup must reject it. For that check, the file header stores the transaction number of
-// the latest deletion.
+// A separate journal lists the blocks in this file. Loading an outdated journal would bring deleted
+// blocks back. To detect that, the file's header records which journal transaction last deleted a
+// block.
 //
 // Threads: after open() and reinitialize(), only the file header changes, and a mutex guards it.
 // Ownership: the object owns the file descriptor, and the lock that keeps other kvstore instances
@@ -59,12 +59,12 @@ class DiskFile {
   void unlock() const;
   // The next four methods return 0 on success, or an errno value.
   //
-  // Gives the file a new random id. Existing journals name the old id, so they no longer apply.
+  // Gives the file a new random id, which invalidates all existing journals for this file.
   int reinitialize();
   // Makes the next startup discard all blocks in this file, by overwriting the id in its header.
   int void_header();
-  // Raises the transaction number in the file header to at least `number`. Startup rejects any
-  // journal that is older than this transaction.
+  // Records in the file header that the journal has reached transaction `number`. After a restart,
+  // a journal that ends before that transaction is rejected as outdated.
   int write_number(uint64_t number);
   int sync() const;
 

@@ -18,10 +18,10 @@
 
 namespace kvstore {
 
-// Direct I/O needs offsets, sizes and addresses that are multiples of this alignment.
+// For direct I/O, every offset, size and address must be a multiple of kDiskAlign.
 inline constexpr size_t kDiskAlign = 4096;
-// I/O buffers of at least this size use huge pages. The kernel pins every page of a buffer for
-// direct I/O, and pinning 4 KiB pages took an eighth of the CPU time of reading a block.
+// I/O buffers of at least this size use huge pages, which the kernel can pin more cheaply. With
+// 4 KiB pages, a block read spent 1/8 of its CPU time on pinning.
 inline constexpr uint64_t kDiskPage = uint64_t{2} << 20;
 inline constexpr uint64_t disk_aligned(uint64_t bytes) {
   return (bytes + kDiskAlign - 1) / kDiskAlign * kDiskAlign;
@@ -42,8 +42,8 @@ class DiskMemory {
   std::unique_ptr<uint8_t, Free> memory_;
 };
 
-// DiskMemories is a pool of large, short-lived I/O buffers. A buffer returns to the pool when its
-// last shared_ptr is destroyed.
+// This class is a pool of large I/O buffers. A buffer returns to the pool when its last shared_ptr
+// is destroyed.
 class DiskMemories : public std::enable_shared_from_this<DiskMemories> {
  public:
   explicit DiskMemories(size_t kept_max) : kept_max_(kept_max) {}

@@ -1,14 +1,14 @@
-// A removed block must not reappear after a restart, so each removal waits for the SSD's journal.
-// If the journal is too slow, the node has the masters mark its disks as *stale* instead. Stale
-// disks are wiped when the node restarts.
+// A removed block must not reappear after a restart. Normally, a remove request waits until it is
+// recorded in the SSD's journal. If that takes too long, the node asks the masters to mark its
+// disks as *stale*, which means "wipe them at the next restart".
 //
 // When the SSD's journal falls behind:
-//   1. A removal times out while waiting for the journal, and calls want().
-//   2. A master marks the disks as stale. Removals no longer wait.
-//   3. The journal catches up. After end(), removals wait again.
-//   4. Once all earlier removals are journaled, the masters unmark the disks.
+//   1. A remove request times out, and calls want().
+//   2. A master marks the node's disks as stale. Requests stop waiting for the journal.
+//   3. The journal catches up, and the node calls end(). Requests wait again.
+//   4. Once all earlier requests are journaled, the masters clear the mark.
 //
-// member/restoration.h sends the requests to mark and unmark the disks (wire::Missed::kDisks).
+// This class only holds state. The code that talks to the masters is in member/restoration.h.
 //
 // Threads: any.
 #pragma once
@@ -37,7 +37,7 @@ class StaleMark {
   uint64_t end() { return name_.exchange(0); }
 
  private:
-  // `name_` is always zero or odd, so it never equals this value.
+  // This placeholder must never equal `name_`. The value 2 is safe, because `name_` is zero or odd.
   static constexpr uint64_t kNoName = 2;
   std::atomic<uint64_t> name_{0}, stored_{kNoName};
 };

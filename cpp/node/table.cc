@@ -58,8 +58,8 @@ Status BlockTable::insert(Committing& block, Origin origin, EntryRef* leased) {
   return Status::kOk;
 }
 
-// Returns kOk if the block may be inserted. On success, `block.from` locates the block's SSD copy,
-// if there is one.
+// Returns kOk if the block may be inserted into the table. If that block is also on the SSD,
+// `block.from` is left pointing to the SSD copy.
 Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Committing& block,
                          Origin origin) {
   if (block.version != name.space.version.load()) return Status::kStale;
@@ -73,12 +73,12 @@ Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Comm
       if (block.replicas > 1) uses_.turn_on();
       return Status::kExists;
     }
-    // The existing entry belongs to an older version of the namespace, so replace it.
+    // The table has a block with this key from before the namespace was cleared. Replace it.
     drop(stripe, id, Reason::kCleared);
   }
   const auto in_tier = tier_index_.find(stripe, name);
-  // During a warm restart, a client may have stored new data under this key. Compare checksums to
-  // tell whether the SSD holds the block being restored or a newer one.
+  // We are restoring a block after a restart, and the SSD has a block with the same key. A client
+  // may have just stored different data there, so compare the two blocks' checksums.
   if (origin == Origin::kRestart && in_tier) {
     const auto copy = tier_index_.tier()->find(*in_tier);
     if (copy && std::ranges::equal(copy->record.parts, block.parts)) block.from = in_tier;
@@ -100,8 +100,8 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   entry.set_name(block.key, space.id << kPartSizeBits | block.part_size, block.version);
   entry.slot = block.slot;
   entry.num_leases = entry.num_pins = 0;
-  // A full SSD may refuse blocks that were used only once. A block from another node may have been
-  // popular there, so mark it as reused.
+  // A block that was copied from another node may have been popular there. Mark it as reused,
+  // because a full SSD may admit only reused blocks.
   entry.flags = in_tier || origin == Origin::kCopy || block.reused
                     ? Entry::kInUse | Entry::kUsedAgain
                     : Entry::kInUse;
@@ -117,8 +117,7 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
   planned_.exempt(stripe, id, block.exemption);
   planned_.protect(stripe, id);
-  // The block is now in DRAM, so its SSD copy is redundant. Tell the SSD to evict that copy first.
-  // drop() undoes this when the block leaves DRAM.
+  // While the block is in DRAM, its SSD copy is redundant. Tell the SSD to evict that copy first.
   if (in_tier && planned_.on()) tier_index_.tier()->classify(*in_tier, EvictionClass::kEvictFirst);
   quotas_.add(stripe, id, space);
   return id;
@@ -181,8 +180,8 @@ bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
   }
   note_use(stripe, id, stamp);
   order_.touch(stripe, id, stamp, used);
-  // If a block is already stored, a cluster client touches it instead of putting it again. So a
-  // touch must briefly protect the block from eviction, just as a put does.
+  // When a cluster client puts a block that is already stored, the node sees only a touch. Give
+  // that block the same brief protection from eviction that a new block gets.
   used ? planned_.protect(stripe, id) : planned_.protect_prefix(stripe, id);
   return true;
 }
@@ -333,8 +332,8 @@ bool BlockTable::keep(const BlockKey& key, const Namespace& space, bool kept, bo
   return true;
 }
 
-// `tombstones_` remembers both removed and unpinned blocks. To tell them apart, an unpinned block
-// is stored under the bitwise NOT of its hash.
+// Records the unpin in `tombstones_`. The block's hash is inverted there, so that the record is not
+// mistaken for a removal of the block.
 bool BlockTable::unkeep(const BlockKey& key, const Namespace& space) {
   const BlockName name = stripes_.name(key, space);
   if (clock_.timed())
@@ -391,8 +390,8 @@ size_t BlockTable::remove_all(const Namespace& space) {
 uint32_t BlockTable::clear(Namespace& space, uint32_t to) {
   const uint32_t version = namespaces_.raise_version(space, to);
   if (version == 0) return space.version.load();
-  // The namespace is now empty to readers, and its unfinished puts will fail. Its memory must still
-  // be freed. Do that here for a small namespace, and in the background for a large one.
+  // The namespace's old blocks are now invisible, but still take up space. Free them here if there
+  // are few, and in the background otherwise.
   constexpr size_t kSweptAtOnceMax = size_t{1} << 17;
   auto work = static_cast<size_t>(space.blocks.load());
   if (space.ssd_bytes.load() > 0)
@@ -414,8 +413,8 @@ void BlockTable::sweep_cleared(const std::function<bool()>& stopped) {
   clears_swept_.store(clears);
 }
 
-// Frees the blocks that clear() has invalidated. A block may move from DRAM to the SSD during the
-// scan, so DRAM is scanned first.
+// Frees the blocks that clear() has invalidated. Scans DRAM before the SSD, so that a block is not
+// missed if it moves to the SSD in the meantime.
 void BlockTable::sweep_stripe(uint32_t number, const Namespace* only) {
   stripes_.scan(number, [&](const LockedStripe& stripe, uint32_t id) {
     const Entry& entry = stripe->entry(id);
@@ -486,12 +485,12 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   stripe->free(id);
 }
 
-// Returns the cause to report when a client later misses this dropped block.
+// Converts the reason for dropping a block into the cause that is reported for later cache misses.
 Cause BlockTable::cause_of(Reason reason, EvictionClass eviction_class) const {
   if (reason == Reason::kEvicted) {
     if (tier_index_.tier() == nullptr) return Cause::kEvictedDram;
-    // The evicted block is not on the SSD. Either the adaptive policy evicted it from both tiers,
-    // or the SSD refused it.
+    // A block that is evicted from DRAM normally moves to the SSD, but this one did not. Either the
+    // adaptive policy chose to discard it, or the SSD refused it.
     const bool given_up =
         eviction_class == EvictionClass::kEvictFirst && planned_.is_active(clock_.current());
     return given_up ? Cause::kEvictedSsd : Cause::kRefusedSsd;

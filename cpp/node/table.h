@@ -49,14 +49,14 @@ struct Committing {
   // fails if the SSD copy was erased during the load.
   std::optional<TierRef> from = std::nullopt;
   uint8_t replicas = 1;  // `replicas` is the number of nodes that should hold the block.
-  // `copied_at` is the time (BatchClock) at which this node asked another node for the block. It is
-  // zero for a block from any other source.
+  // For a block copied from another node, `copied_at` is the BatchClock time at which the copy was
+  // requested. For other blocks it is zero.
   uint64_t copied_at = 0;
-  // `put_at` is the time (BatchClock) at which a client put the block. It is needed only if the key
-  // was recently removed (tombstones.h), and may be zero otherwise.
+  // `put_at` is the BatchClock time at which a client put the block, or zero if unknown. It shows
+  // whether the block is newer than a recent removal of its key (tombstones.h).
   uint64_t put_at = 0;
   bool hot = false;  // True for an extra replica of a hot block; such replicas have a space limit.
-  // In a warm restart, `reused` is true if the block was used more than once before the restart.
+  // `reused` is true for a restored block that was used more than once before the node restarted.
   bool reused = false;
   Exemption exemption = Exemption::kNone;
 };
@@ -85,8 +85,8 @@ class BlockTable {
   //   - kMiss: the block was removed on its way from the SSD or another node.
   //   - kOutOfSpace: the table could not grow.
   Status commit(Committing block, Origin origin);
-  // Commits a block during a warm restart, and leases it if `lease` is not null. On failure the
-  // caller still owns the slot.
+  // Commits a block that survived a restart in DRAM, and optionally leases it. Unlike commit(),
+  // this does not free the block's slot on failure.
   bool restore_kept(Committing block, EntryRef* lease);
   void abort(SlotId slot) { pool_.free(slot); }
 
@@ -104,22 +104,21 @@ class BlockTable {
   std::optional<Found> lease(const BlockName& name, Stamp stamp, bool used = true);
   // Raises the block's target replica count to at least `replicas`.
   void want(const BlockName& name, uint8_t replicas);
-  // Updates a block's last-access time because another node's replica was accessed. The update is
-  // not reported back to the master.
+  // Updates a block's last-access time when the master reports an access to another replica.
   void refresh(const BlockName& name, Stamp stamp, uint8_t replicas);
   void lease_again(EntryRef ref);  // REQUIRES: the entry is already leased.
   void release(EntryRef ref);
 
-  // Protects a block from eviction until unpin(). Pass `*generation` to unpin(), to avoid unpinning
-  // a newer block with the same key.
+  // Protects a block from eviction until unpin(). `*generation` receives an id for this block. With
+  // that id, unpin() can tell the block from a later one that has the same key.
   bool pin(const BlockKey& key, const Namespace& space, uint64_t* generation = nullptr,
            uint64_t* bytes = nullptr);
   bool unpin(const BlockKey& key, const Namespace& space, uint64_t generation = 0);
-  // Sets or releases a persistent pin, which outlives the client's session. Returns false on
-  // failure. Set `moved` when migrating or restoring a pin, so that it may exceed the pin quota.
+  // Sets or releases a persistent pin, and returns false on failure. `moved` skips the quota check,
+  // and is meant for pins that come from another node or from before a restart.
   bool keep(const BlockKey& key, const Namespace& space, bool kept, bool moved = false);
-  // Releases the block's persistent pin. Also records the time, so that a late copy from another
-  // node cannot bring the pin back.
+  // Releases the block's persistent pin. A pinned replica may still be on its way from another
+  // node, so the unpin is remembered and applied to that replica when it arrives.
   bool unkeep(const BlockKey& key, const Namespace& space);
   bool unkept_since(const BlockKey& key, const Namespace& space, uint64_t batch);
   bool remove(const BlockKey& key, const Namespace& space, bool* was_kept = nullptr);
@@ -142,15 +141,15 @@ class BlockTable {
     bool pinned, kept;
     const std::string& text;
   };
-  // Calls `visit` once for each readable block in one stripe (1/64 of the table). Other threads can
-  // change the table during the scan. So the scan may miss a new block, or report an outdated tier.
+  // Calls `visit` once for each readable block in one stripe (1/64 of the table). The scan may not
+  // see changes that other threads make while it runs.
   void scan(uint32_t number, const Namespace* only, bool with_tier,
             const std::function<void(const Scanned&)>& visit) const;
   bool wants_replicas() const { return uses_.is_wanted() || tier_index_.has_restored_replicas(); }
 
   // ---- for the evictor, the compactor, the replicas and the scrubber
-  // Moves a block to the slot `to`, and returns the old slot for the caller to free. The caller
-  // must copy the data first.
+  // Moves a block to a new slot, into which the caller has already copied the data. Returns the old
+  // slot, which the caller must free.
   // REQUIRES: both slots have the same size class, and the block has no lease or pin.
   SlotId move(const LockedStripe& stripe, uint32_t id, SlotId to);
   // Leases a block without updating its last-access time.

@@ -30,8 +30,8 @@ std::optional<TierBlock> TierIndex::use_demoted(const BlockName& name, Stamp sta
   return block;
 }
 
-// Other threads can insert blocks while the scan pauses. An insert could rehash the map, and the
-// scan would then skip blocks. A huge max_load_factor prevents that until the scan ends.
+// This scan releases its lock periodically, so other threads can insert into the hash map. A rehash
+// would make the scan skip blocks, so the scan disables rehashing with a huge max_load_factor.
 void TierIndex::scan(uint32_t number, const Namespace* only, const Visit& visit) {
   constexpr size_t kStep = 256;
   constexpr float kNeverFull = 1 << 20;

@@ -26,7 +26,8 @@ class TierIndex {
   // Finds a block that is only on the SSD. Marks it as recently used, so that it is not evicted
   // before the caller reads it.
   std::optional<TierBlock> use_demoted(const BlockName& name, Stamp stamp);
-  // A Visit callback may erase the block that it receives. The block's checksums may be omitted.
+  // A Visit callback receives a block's metadata, possibly without checksums. The callback is
+  // allowed to erase that block.
   using Visit = std::function<void(const LockedStripe&, const TierBlock&)>;
   // Calls `visit` for each SSD block in one stripe (1/64 of the index). This includes blocks that
   // are also in DRAM, and blocks on offline disks. The scan releases its lock periodically.
@@ -53,11 +54,12 @@ class TierIndex {
   }
   // Returns the digests of the namespaces whose tenants are over their SSD quota.
   std::set<const std::string*> over_quota() const;
-  // Erases an evicted or corrupt block from the SSD. Returns false if the block is already gone, or
-  // if a recent access has cancelled the eviction.
+  // Erases a block from the SSD, because it is corrupt or was chosen for eviction. Returns false if
+  // the block is already gone, or if a recent access has saved it from eviction.
   bool lose(const TierBlock& block, bool evicted);
-  // Indexes a block found on disk at startup. Returns false if the block is already indexed or
-  // belongs to an old namespace version. `space` must be the record's namespace.
+  // At startup, adds a block from the disk to the index. Returns false if the block is a duplicate,
+  // or if its namespace has since been cleared.
+  // REQUIRES: `space` is the block's namespace.
   bool restore(TierRef ref, const BlockRecord& record, const Namespace& space);
   // Reports all blocks to the masters again. The tier calls this when a disk goes offline or
   // returns.

@@ -1,11 +1,11 @@
-// Tombstones remembers recently removed blocks, so that replication cannot bring them back:
+// This class remembers recently removed blocks, so that replication cannot bring them back:
 //   1. Node B starts to copy a block from node A.
 //   2. A client removes the block from both nodes, and B records a tombstone.
 //   3. The copy arrives, and admit() refuses it.
 //
-// A client may put a removed key again. Copies of that newer block are accepted.
+// If a client removes a key and then puts it again, the new block is replicated as usual.
 // All times come from BatchClock (stripes/batch_clock.h).
-// Threads: each stripe (1/64 of the block table) has one Tombstones object, guarded by its lock.
+// Threads: each object belongs to one stripe (1/64) of the block table, whose lock guards it.
 #pragma once
 
 #include <unordered_map>
@@ -31,11 +31,11 @@ class Tombstones {
       all_until_ = young_until_;
     }
   }
-  // Returns true if too many blocks were removed recently to remember each one. Any incoming
-  // replica could then be a removed block, so all are refused.
+  // Returns true if the table of removed blocks has recently overflowed. The node then cannot tell
+  // which blocks were removed, so it refuses every copy from another node.
   bool covers_all(uint64_t now) const { return now < all_until_; }
-  // Returns whether the node may store an incoming block, which a client put at time `put_at`. A
-  // copy from another node is refused if the key was removed after that time.
+  // Returns false if storing this block would undo a removal. That happens when another node sends
+  // a copy that was written before the key was removed.
   bool admit(uint64_t fingerprint, uint64_t put_at, uint64_t copied_at) {
     // `copied_at` is when this node asked another node for the block, or zero for a client's put.
     const bool copied = copied_at != 0;

@@ -16,7 +16,8 @@ constexpr Nanos kCopyShare = 4;
 // A waiting put checks for Ctrl-C at this interval, because a signal does not wake it.
 constexpr Nanos kInterruptPoll = 100 * kMillisecond;
 
-// Returns whether a get may answer "try again later" for blocks on the SSD.
+// Returns whether a get may tell its caller to retry later, when some blocks have not been loaded
+// from the SSD yet.
 bool may_defer(Node& node, const CallLimits& limits) {
   if (limits.ssd_bytes_max != UINT64_MAX) return limits.defers();
   // If DRAM is full of pinned blocks, nothing can be loaded from the SSD, so a retry is pointless.
@@ -75,8 +76,8 @@ void LocalTransport::reserve_more(GrantBatch& grants, bool chain, const CallLimi
   Interrupt::block([&] {
     RoomWait room(*node_);
     while (true) {
-      // attempt() starts listening for wakeups. Call it before checking for cancellation, or this
-      // thread could miss a cancel and go to sleep.
+      // Subscribe to wakeups with attempt() before checking for cancellation. In the opposite
+      // order, this thread could sleep through a cancellation.
       room.attempt();
       if (limits.stopped() || try_more(grants, chain, room.overdue(limits.deadline)) ||
           room.useless(grants.num_granted()) || limits.passed())
@@ -104,14 +105,14 @@ Status LocalTransport::write(GrantBatch& grants, const Memories& blocks, ByteRan
 
 PutOutcome LocalTransport::commit(GrantBatch& grants, size_t end, Status otherwise) {
   const RoomChange change(*node_);
-  // The adaptive policy protects new blocks from eviction for a few seconds. Advance the clock so
-  // that those seconds count from now, and not from the start of the write.
+  // The adaptive policy protects new blocks from eviction for a few seconds. Update the node's
+  // cached time, so that the protection starts now and not when the write began.
   if (node_->policy() == PolicyKind::kAdaptive) node_->blocks().clock.next(monotonic_now());
   PutOutcome outcome;
   if (auto results = session_->commit(grants.id, end, otherwise)) {
     outcome.statuses = std::move(*results);
   } else {
-    // The put has already ended, or its slots are still being written.
+    // The commit was refused, because the put has already ended or is still writing its data.
     outcome.statuses = grants.statuses;
     std::ranges::replace(outcome.statuses, Status::kOk, Status::kCancelled);
   }
@@ -162,15 +163,17 @@ GetOutcome LocalTransport::get_whole(KeySpan keys, const Memories& blocks, ByteR
 
 GetOutcome LocalTransport::get_step(KeySpan keys, const Memories& blocks, ByteRange range,
                                     const CallLimits& limits) {
-  // The SSD gets an earlier deadline, to leave time for copying the blocks to the caller.
+  // Stop reading from the SSD before the call's deadline, to leave time for copying the blocks to
+  // the caller.
   CallLimits for_disk = limits.for_chunk();
   if (limits.deadline != kNever)
     for_disk.deadline -= (for_disk.deadline - monotonic_now()) / kCopyShare;
-  // Lists the blocks that were copied out early, while the SSD was reading the next ones.
+  // To save time, blocks are copied to the caller as soon as they arrive from the SSD. `copied`
+  // lists those blocks.
   std::vector<std::pair<size_t, EntryRef>> copied;
   const auto on_read = [&](size_t item, const Found& block) {
     if (range.stride != 0 || block.length > blocks[item].bytes() || gpu_of(blocks) != nullptr)
-      return;  // This callback does only plain CPU copies. read() handles the other cases later.
+      return;  // Leave strided reads, oversized blocks and GPU buffers to read().
     MemoryCursor target(blocks[item], 0);
     for (const auto piece : block.pieces(node_->segment().data()))
       target.scatter(piece.data(), piece.size());
@@ -265,14 +268,14 @@ wire::Watched LocalTransport::watch(KeySpan keys) {
   Blocks& blocks = node_->blocks();
   const std::lock_guard lock(watch_mutex_);
   if (changes_ == nullptr) changes_ = blocks.change_log.watches().begin(session_->space());
-  // Collect the changes before looking up the keys, so that no change is lost between the two.
+  // Take the list of changed keys first. If a block changes during the lookups below, the next
+  // watch() call then reports it.
   auto [resync, changed] = blocks.change_log.watches().take(changes_.get());
   wire::Watched watched{std::vector<uint8_t>(keys.size()), std::move(changed), resync,
                         ++num_watches_};
   for (size_t i = 0; i < keys.size(); ++i) {
     const BlockName name = blocks.stripes.name(keys[i], session_->space());
-    // find() takes a lock, so it waits for any change to this block that is in progress. Later
-    // changes are reported by the next watch() call.
+    // Look up the block under its lock, so that we cannot miss a change that is in progress.
     const auto [stripe, id] = blocks.stripes.find(name);
     const bool demoted = id == kNotHere && blocks.tier_index.find(stripe, name);
     const TierKind tier = id != kNotHere ? TierKind::kMemory : TierKind::kNone;
@@ -385,7 +388,8 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   const uint64_t batch = dated ? blocks.clock.next(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
                         operation == KeyOperation::kPrefetch;
-  // Loading from the SSD gets at least the node's default timeout, even if `ssd_wait` is shorter.
+  // When loading blocks from the SSD, use `ssd_wait` or the node's default timeout, whichever is
+  // longer.
   const CallLimits limits{later(monotonic_now(), std::max(ssd_wait, node_->ssd_wait()))};
   const auto promoted =
       node_->promoter().promote(promotes ? keys : keys.first(0), space, false, limits);
@@ -434,8 +438,8 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   return held;
 }
 
-// Pins a block. Soft (best-effort) pins may have used up the tenant's pin limit. So if an ordinary
-// pin fails, this releases the namespace's soft pins and tries again.
+// Pins a block. If the pin quota is full, an ordinary pin makes room by releasing the namespace's
+// soft (best-effort) pins.
 bool LocalTransport::pin(const BlockKey& key, bool keep, PinLimit limit) {
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
@@ -454,7 +458,7 @@ uint32_t LocalTransport::clear(uint32_t to) {
   return version;
 }
 
-// Waits until a restart cannot bring removed blocks back. Throws NotJournaled on timeout.
+// Waits until all earlier removals are durable. Throws NotJournaled on timeout.
 void LocalTransport::wait_journaled(Nanos timeout) {
   if (!node_->make_removals_last(timeout)) throw NotJournaled();
 }

@@ -50,8 +50,8 @@ class LocalTransport final : public Transport {
   void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override;
   Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits) override;
-  // A put may get slots for only some of its blocks at first. This tries once to reserve the rest,
-  // without waiting. Returns true if the put needs no more slots.
+  // Tries once, without waiting, to reserve the slots that a put still lacks. Returns true if the
+  // put needs no more slots.
   bool try_more(GrantBatch& grants, bool chain, bool unwritten);
   PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override;
   PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
@@ -73,8 +73,8 @@ class LocalTransport final : public Transport {
   wire::Watched watch(KeySpan keys) override;
   std::vector<bool> exists(KeySpan keys) override;
   std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run) override;
-  // Loads the requested SSD blocks into DRAM, stopping at the deadline. Then leases the requested
-  // blocks that are in DRAM.
+  // Leases the requested blocks. Blocks on the SSD are first loaded into DRAM, and are skipped if
+  // they do not arrive by the deadline.
   std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run, const CallLimits& limits);
   // Leases the blocks like lookup(), and also marks them as being read. The caller must call
   // end_read(), then release().
@@ -96,9 +96,9 @@ class LocalTransport final : public Transport {
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
   size_t apply(KeyOperation operation, KeySpan keys) override { return apply(operation, keys, 0); }
-  // Applies an operation, such as remove or pin, to each key. Returns the number of successes, and
-  // appends each key's wire::Applied flags to `results`. `ssd_wait` is the requested SSD timeout,
-  // or 0 for the default.
+  // Applies an operation, such as remove or pin, to each key, and returns how many succeeded.
+  // `results` receives the outcome for each key (see wire::Applied). `ssd_wait` is the timeout for
+  // SSD I/O, or 0 for the default.
   size_t apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait,
                std::vector<uint8_t>* results = nullptr, PinLimit limit = {});
   size_t pin_for(KeySpan keys, PinLimit limit) override {
@@ -110,8 +110,8 @@ class LocalTransport final : public Transport {
     throw_not_a_cluster();
   }
   uint32_t clear(uint32_t to) override;
-  // Raises the namespace's upsert counter to `to`, or by one if `to` is 0. A node that was
-  // unreachable uses this counter to detect that it missed overwrites (values/upsert_counter.h).
+  // Raises the namespace's upsert counter (values/upsert_counter.h). `to` is the new value, or 0 to
+  // add one.
   uint32_t raise_upsert_counter(uint32_t to);
   std::vector<Listed> list() override;
   UsageReport usage() override;
@@ -135,7 +135,7 @@ class LocalTransport final : public Transport {
 
  private:
   Matched match_first_group(const wire::MatchGroups& question, KeySpan keys);
-  // Copies leased blocks to the caller's memory. `done` marks the blocks that are already there.
+  // Copies the leased blocks to the caller's memory. If done[i] is set, block i was copied earlier.
   GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                   const CallLimits& limits, const std::vector<bool>& done);
   GetOutcome get_whole(KeySpan keys, const Memories& blocks, ByteRange range,

@@ -2,8 +2,7 @@
 // updates the access times of the other replicas, and recreates any that are missing
 // (master/copy_scheduler.h).
 //
-// To limit traffic, repeated accesses to a block are logged only once per period. Puts are reported
-// after a delay, so that the client has time to write the other replicas.
+// To limit traffic to the master, a block that is read often is logged only now and then.
 // Threads: any. No other lock is taken while mutex_ is held. The class reads no clock.
 #pragma once
 
@@ -26,7 +25,7 @@ class UseLog {
     Stamp stamp = 0;
     uint8_t replicas = 1;
   };
-  // Access logging is off until some block needs several replicas, which keeps lookups cheaper.
+  // To keep lookups cheap, the log stays off until some block needs more than one replica.
   bool is_on() const { return is_wanted() && clock_.timed(); }
   // Returns whether any block has had a target replica count above one.
   bool is_wanted() const { return wanted_.load(std::memory_order_relaxed); }
@@ -39,8 +38,8 @@ class UseLog {
   void add_use(const Use& use) { add(&used_, use); }
   void add_put(const Use& use) { add(&put_, use); }
 
-  // Moves the log's entries into `delta`, the next report to the master. A very recent put stays in
-  // the log, because the client may still be writing the other replicas.
+  // Moves the log's entries into `delta`, the next report to the master. Very recent puts are left
+  // for a later report, so that their clients have time to write all replicas.
   void take(Nanos eviction_age, Nanos now, wire::CopyDelta* delta) {
     if (!is_on()) return;
     const Nanos period = std::min(eviction_age / kPeriodsInAge, timing.copies.use_period_max);

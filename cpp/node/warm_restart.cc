@@ -126,7 +126,7 @@ bool WarmRestart::deal(std::span<Lane> lanes) {
 
 void WarmRestart::settle_lane(const Lane& lane, bool commits) {
   ManifestBlock block;
-  // part_size() takes a lock, so reuse its result while consecutive blocks have equal `part_bytes`.
+  // Cache the last result of part_size(), because that call takes a lock.
   uint64_t part_bytes = 0;
   std::optional<PartSizeId> part_size;
   for (auto [cursor, slot] : lane) {
@@ -209,8 +209,9 @@ std::pair<uint64_t, uint64_t> WarmRestart::grants_and_leases() const {
 Descriptor WarmRestart::write_manifest(ManifestHead head,
                                        std::span<const std::shared_ptr<Session>> sessions,
                                        std::string* error) {
-  // The previous restart may still be waiting for a master to validate its blocks. Restore them
-  // now, so that they are not lost. The next process will have them validated before serving them.
+  // The node may be stopping before it has restored the blocks from its last restart. Restore them
+  // now, so that they are passed on to the next process. This is safe, because that process checks
+  // with a master before it serves them.
   commit();
   const std::lock_guard lock(mutex_);
   std::unordered_map<SlotId, Hold> holds = holds_;

@@ -3,12 +3,12 @@
 //
 // After a restart, the new process restores the old blocks in three steps:
 //   1. take_slots() reserves their memory.
-//   2. The node starts serving without them. note_removal() records the keys that clients remove.
-//   3. commit() makes the remaining blocks readable, or drop() discards them all.
+//   2. The node starts serving, with the old blocks hidden. Clients can already remove them.
+//   3. commit() makes the old blocks readable, or drop() discards them.
 //
-// Clients of the old process may still access some slots through shared memory. These slots are
-// called *holds*, and cannot be reused until those clients unmap the pool. A client signals that by
-// releasing a file lock, which free_holds() polls.
+// After a restart, old clients may still access some slots through shared memory. Such a slot is
+// called a *hold*. It cannot be reused until those clients have unmapped the pool and released
+// their file locks.
 //
 // Threads: any. The class has no thread of its own, but uses the Copier's threads to fill the
 //   table.
@@ -33,14 +33,13 @@ class WarmRestart {
   // Call this after the SSD's journals are restored, and before any client connects.
   void restore_namespaces();
   bool pending() const { return pending_.load(); }
-  // A client may remove a block that is still waiting to be restored. Call this before
-  // BlockTable::remove(), so that the block does not come back. Returns true if the waiting block
-  // had a persistent pin.
+  // Prevents a block from being restored, because a client is removing it. Returns true if the
+  // block had a persistent pin. Call this before BlockTable::remove().
   bool note_removal(const BlockKey& key, const Namespace& space);
   // Prevents a namespace's blocks from being restored. Call this before BlockTable::remove_all().
   void note_removal_of_all(const Namespace& space);
-  // commit() restores the previous process's blocks, and drop() discards them. Both end the warm
-  // restart, and return the number of blocks that the previous process left.
+  // commit() restores the blocks from before the restart, and drop() discards them. Both end the
+  // warm restart, and return the number of those blocks.
   uint64_t commit() { return settle(true); }
   uint64_t drop() { return settle(false); }
   // Clients from before the restart may still access some slots through shared memory. This frees
@@ -60,14 +59,14 @@ class WarmRestart {
   struct Hold {
     uint64_t length = 0;
     std::vector<uint64_t> locks;
-    // If a block was restored in this slot, `lease` keeps the slot from being reused.
+    // If the slot contains a restored block, we lease that block so that the slot cannot be freed.
     EntryRef lease = kNoEntry;
   };
   uint64_t settle(bool commits);
   // A Lane is one thread's list of blocks to restore or discard, oldest first.
   using Lane = std::vector<std::pair<Manifest::Cursor, SlotId>>;
   // Distributes the next batch of blocks among the threads. Returns false if no blocks were left.
-  // REQUIRES (all three methods): settle() has locked mutex_.
+  // REQUIRES: settle() holds mutex_ during this method and the next two.
   bool deal(std::span<Lane> lanes);
   void settle_lane(const Lane& lane, bool commits);
   bool commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size, EntryRef* lease);

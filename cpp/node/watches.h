@@ -27,8 +27,7 @@ class Watches {
     space.watched.store(true);
     return changes;
   }
-  // Returns the changes since the last call. For a null `changes`, reports that any key may have
-  // changed.
+  // Returns the changes since the last call. If the argument is null, the result has `resync` set.
   Changes take(Changes* changes) {
     const std::lock_guard lock(mutex_);
     return changes == nullptr ? Changes{} : std::exchange(*changes, {false, {}});

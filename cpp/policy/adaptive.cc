@@ -6,21 +6,22 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kGhostsPerBlock = 5, kGhostsMin = 32768;
-// The policy learns a reuse rate for each group of similar prompts. Until a group has seen this
-// many prompts, its rate is estimated mostly from related groups.
+// The policy learns a reuse rate for each group of similar prompts. A group with fewer than
+// kPriorTurns prompts has too little data, so it relies mostly on the rates of related groups.
 constexpr double kPriorTurns = 4;
 // Reuse statistics decay with a half-life of at least this many prompts.
 constexpr double kHalfLifeTurns = 2000;
 constexpr size_t kTurnsPerTraining = 64, kEvictionsPerTraining = 1024;
-// A prefix with at least this many different continuations, such as a system prompt, counts as
-// shared. Its reuse is tracked separately, because it says nothing about any single conversation.
+// A prefix counts as shared once it has this many different continuations. A system prompt is a
+// typical example. Shared prefixes get their own reuse statistics, so that they do not distort the
+// statistics of conversations.
 constexpr uint32_t kSharedChildren = 3;
 constexpr ReuseModel::Class kSharedClass = ReuseModel::kClasses - 2;
 
 }  // namespace
 
-// This class tells the ReuseModel how long blocks were idle before an access. Adjacent blocks of a
-// prompt usually have the same history, so they are reported together in one call.
+// This class reports to the ReuseModel how long each block was idle before an access. It merges
+// consecutive identical reports into one call.
 class AdaptivePolicy::Waits {
  public:
   Waits(ReuseModel& model, Ticks now) : model_(model), now_(now) {}
@@ -115,8 +116,8 @@ void AdaptivePolicy::add_ghost(uint64_t name, Wait wait) {
 
 // ---- prompts -----------------------------------------------------------------------------------
 
-// A long prompt may arrive in several calls, each with a longer prefix. The overlap between those
-// calls does not count as reuse.
+// A long prompt may arrive in several calls, for example blocks 0-9 and then blocks 0-19. The
+// repeated blocks do not count as reused.
 void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks now,
                          bool needs_tail) {
   now_ = now;
@@ -152,8 +153,8 @@ void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks 
 // Adds the prompt's blocks to the prefix tree, and starts measuring the time until their next
 // access.
 void AdaptivePolicy::begin_waits(std::span<const Link> chain, Share share, const Turn& turn) {
-  // Build the prefix tree's links first, from the last block backwards. Otherwise an inner block
-  // would briefly look like a leaf, and be queued for eviction.
+  // Link each block to its parent, starting at the end of the prompt. Going forwards would briefly
+  // make each block a leaf, and needlessly queue it for eviction.
   for (size_t depth = chain.size(); depth-- > 0;)
     set_parent(chain[depth].id, depth == 0 ? kNoBlock : chain[depth - 1].id);
   size_t num_shared = chain.size();

@@ -1,10 +1,10 @@
-// AdaptivePolicy learns from past prompts which blocks are likely to be reused (reuse_model.h). It
-// evicts the block with the fewest expected hits per unit of time in the cache. The Plan class
-// (plan.h) feeds it prompts and acts on its choices.
+// AdaptivePolicy chooses which blocks to evict, on behalf of the Plan class (plan.h). It learns
+// from past prompts how likely each block is to be reused (reuse_model.h). It then evicts the block
+// with the fewest expected hits per second.
 //
-// The blocks form prefix trees, and only a leaf can be evicted. Comparing all leaves would be slow.
-// So the policy groups leaves from similar prompts, and compares only the oldest and the newest of
-// each group. New blocks are safe from eviction for a short time (grace.h).
+// The blocks form prefix trees, and only leaf blocks can be evicted. Leaves from similar prompts
+// form a group. To find a victim quickly, the policy looks only at the oldest and the newest leaf
+// of each group.
 //
 // With sliding-window attention or recurrent state, a prompt is useless without its last blocks.
 // Once those are evicted, the rest of that prompt is evicted next.
@@ -35,7 +35,7 @@ class AdaptivePolicy {
   struct Link {
     BlockId id = kNoBlock;
     uint64_t name = 0;  // The name is a hash of the block's key.
-    // use() sets `was_kept` if the block was already in the simulated cache.
+    // use() sets `was_kept` if the policy was already keeping the block before this access.
     bool was_kept = false;
     // use() sets `since` to the block's previous access time, if known.
     std::optional<Ticks> since{};
@@ -45,9 +45,9 @@ class AdaptivePolicy {
   // number of blocks that the earlier calls covered.
   // REQUIRES: `now` is later than in the previous call, and no block appears twice in `chain`.
   void use(std::span<Link> chain, size_t skip, Share share, Ticks now, bool needs_tail);
-  // Appends a block to the prompt that ends at `parent`, and returns the parent's access time. If
-  // the parent has been evicted, the new block is useless and is evicted too.
-  // REQUIRES: the policy has seen `parent` before, and keeps(link.id) is false.
+  // Appends a block to a prompt whose last block is `parent`. Returns the parent's access time. If
+  // the parent was evicted, the new block is evicted at once.
+  // REQUIRES: the policy has seen `parent` before, and is not yet keeping the new block.
   Ticks extend(BlockId parent, const Link& link);
   void move(BlockId id, Share share);
 
@@ -66,7 +66,7 @@ class AdaptivePolicy {
 
  private:
   using Class = ReuseModel::Class;
-  struct Block {  // Eviction does not reset a Block's last-access time or its ReuseModel class.
+  struct Block {  // The fields `since` and `of` stay valid after the block is evicted.
     Ticks since = 0;
     BlockId parent = kNoBlock;
     uint32_t num_children = 0;
@@ -81,8 +81,8 @@ class AdaptivePolicy {
     // be empty.
     std::map<Class, Leaves> leaves;
     size_t num_kept = 0;
-    // With sliding-window attention, a partly evicted prompt is useless. `rest` identifies the next
-    // block to evict from such a prompt.
+    // With sliding-window attention, a prompt is useless once its last block is evicted. `rest`
+    // points to what remains of that prompt, so that it is evicted next.
     Leaves::value_type rest{0, kNoBlock};
   };
   struct Turn {
@@ -109,8 +109,8 @@ class AdaptivePolicy {
   // Recent prompts are indexed by the hash of their last block.
   std::vector<Turn> turns_ = std::vector<Turn>(4096);
   Grace grace_{0};
-  // A put briefly protects blocks from eviction. protected_[id] is the sequence number of the
-  // latest put that protects block `id`.
+  // `protected_` lists the blocks that are briefly protected from eviction (grace.h). Each block
+  // maps to the sequence number of its latest grace period.
   std::unordered_map<BlockId, uint64_t> protected_;
   Ghosts ghosts_;
   ReuseModel model_;

@@ -1,6 +1,6 @@
-// Ghosts remembers evicted blocks: when each was last used, and by what kind of prompt. It is a
-// fixed-size hash table with eight bytes per block. An entry stores only 17 bits of the block's
-// hash, so about one lookup in 16,000 is a false positive.
+// This class remembers when each evicted block was last used, and by what kind of prompt. It is a
+// fixed-size hash table with eight bytes per block. It stores only 17 bits of each hash, so about
+// one lookup in 16,000 finds the wrong block.
 // Threads: one at a time.
 #pragma once
 
@@ -20,7 +20,7 @@ struct Wait {
 class Ghosts {
  public:
   size_t capacity() const { return buckets_.size() * kWays; }
-  // Empties and resizes the table, passing each old entry to the `forget` callback.
+  // Calls `forget` on every entry, and then replaces the table with an empty one of this capacity.
   void reset(size_t capacity, Ticks now, auto&& forget) {
     std::vector<Bucket> fresh(capacity / kWays + 1);
     for_each(now, forget);

@@ -2,7 +2,7 @@
 // read them back.
 //
 // A new block is safe from eviction for three seconds, or until newer blocks fill 1/32 of the pool.
-// The blocks of the latest non-empty put are always safe.
+// As an exception, the most recently written blocks stay safe until another put writes data.
 //
 // When a put extends a prompt, the existing prefix is also protected from eviction. This is limited
 // to 1/16 of the pool, so that one long prompt cannot push out everything else.
@@ -28,7 +28,7 @@ class Grace {
   explicit Grace(uint64_t pool_size) : share_(pool_size / kPoolShare) {}
   void resize(uint64_t pool_size) { share_ = pool_size / kPoolShare; }
 
-  // Puts are numbered in commit order. Returns the sequence number of the next one.
+  // Returns the sequence number that the next committed put will get.
   uint64_t next() const { return first_ + puts_.size() - 1; }
   bool covers(uint64_t put) const { return put == latest_ || (put >= first_ && put <= next()); }
   // Protects a block from eviction until the grace period of `put` ends.
@@ -44,7 +44,7 @@ class Grace {
       for (const EntryRef entry : std::exchange(held_by_latest_, {})) release(entry, latest_);
       latest_ = next();
     }
-    // A put that wrote data always adds an entry to `puts_`. Empty puts add at most one per second.
+    // Add an entry to `puts_`. For puts that wrote no data, do so at most once per second.
     if (Put& put = puts_.back(); size > 0 || batch >= put.batch + kSecond) {
       puts_.push_back({batch, 0, {}});
       put.batch = batch;
@@ -69,7 +69,8 @@ class Grace {
  private:
   static constexpr uint64_t kPoolShare = 32, kPrefixShare = 16, kSeconds = 3, kSecond = 1'000'000;
   struct Put {
-    // `batch` is the commit time in microseconds. An uncommitted put has the previous put's time.
+    // `batch` is the time at which this put was committed, in microseconds. Until then, it holds
+    // the time of the previous commit.
     uint64_t batch = 0;
     uint64_t total = 0;  // `total` is the combined size of this put and all earlier ones.
     std::vector<EntryRef> held;

@@ -19,14 +19,14 @@ class LruShadow {
       num_after_sweep_ = uses_.size();
     }
   }
-  void join(Ticks since) {  // Adds one block to the prompt that was last accessed at `since`.
+  void join(Ticks since) {  // Adds one block to a prompt. `since` is the prompt's last-access time.
     if (Use* const use = find(since)) {
       ++use->blocks;
       ++size_;
     }
   }
-  // Removes one block whose last-access time is `since`. Returns false if none is left, which means
-  // a cache miss. Call this for a prompt's blocks from first to last.
+  // Takes a block out of the simulated cache, or returns false on a miss. `since` is the block's
+  // last-access time. A prompt's blocks must be taken from first to last.
   bool take(Ticks since) {
     Use* const use = find(since);
     if (use == nullptr || use->blocks == 0) return false;
@@ -51,8 +51,7 @@ class LruShadow {
     size_t blocks;
   };
   Use* find(Ticks since) {
-    // All blocks of a prompt have the same access time, so try the previous call's result before
-    // searching.
+    // Consecutive calls usually ask for the same entry, so check the last result before searching.
     if (last_ >= uses_.size() || uses_[last_].since != since) {
       last_ = static_cast<size_t>(std::ranges::lower_bound(uses_, since, {}, &Use::since) -
                                   uses_.begin());

@@ -3,11 +3,12 @@
 namespace kvstore {
 namespace {
 
-// Eviction hints take time to reach the nodes. So 1/48 of DRAM and 1/16 of the SSD are marked for
-// eviction before the space is needed. The SSD needs more, because it frees space in large chunks.
+// Blocks are marked for eviction in advance, because the marks take time to reach the nodes. These
+// constants say what fraction of each tier is marked. The SSD's fraction is larger, because the SSD
+// frees space in large chunks.
 constexpr double kDramAhead = 1.0 / 48, kSsdAhead = 1.0 / 16;
-// If the nodes run out of blocks to evict, Plan marks extra blocks for eviction: at most 1/8 of the
-// cache. This extra amount shrinks by about 1/4 with each full turnover of the cache.
+// If too few blocks were marked for eviction, the Plan class adds a safety margin of up to 1/8 of
+// the cache. The margin shrinks by about 1/4 each time the cache's contents are replaced.
 constexpr double kShortfallMax = 1.0 / 8, kShortfallFills = 4;
 constexpr size_t kAwaitedVictimsMax = 1 << 17, kScrubbedAtOnce = 512;
 constexpr Nanos kRepeatWithin = 2 * kMillisecond, kSavedWithin = 30'000 * kMillisecond;
@@ -60,7 +61,7 @@ void Plan::classify(std::span<const BlockId> ids, bool retain) {
   }
   for (; awaited_victims_.size() > kAwaitedVictimsMax; awaited_victims_.pop_front()) {
     const auto [id, since] = awaited_victims_.front();
-    // Skip the block if it has been stored or looked up since it was queued.
+    // This queue entry is outdated if its block has been stored or looked up in the meantime.
     if (records_[id].state != State::kAwaited || policy_.last_use(id) != since) continue;
     set_state(id, State::kLost);
     forget_if_needless(id);
@@ -93,7 +94,7 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
   links.reserve(chain.size());
   for (const BlockKey& key : chain) {
     const Link link = link_of(key);
-    // A valid prompt never contains a key twice, so the prompt is cut off at the first duplicate.
+    // A repeated key means that the prompt is malformed. Ignore the rest of the prompt.
     if (std::exchange(records_[link.id].named, true)) break;
     if (records_[link.id].state == State::kHeld && policy_.share_of(link.id) != share) {
       --shares_[policy_.share_of(link.id)].num_held;
@@ -120,8 +121,8 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
 // be chosen.
 void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, bool needs_tail) {
   Share& own = shares_[share_of(tenant)];
-  // A tenant at its quota moves from the shared LRU simulation to a private one, and may move back.
-  // Its blocks can be in either, so search both.
+  // Tenants share one simulated LRU cache, but a tenant gets its own while it is at its quota. This
+  // tenant may have blocks in both caches, so search both.
   Share& other = shares_[share_of(tenant) == 0 && shares_.contains(tenant) ? tenant : 0];
   own.lru.trim(capacity_of(own));
   size_t plan_end = skip, lru_end = skip, never_seen = 0;
@@ -129,7 +130,8 @@ void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, b
     const Link& link = links[depth];
     const bool in_lru = link.since && (own.lru.take(*link.since) || other.lru.take(*link.since));
     const State state = records_[link.id].state;
-    // While the adaptive policy is active, count its real hits. Otherwise, simulate them.
+    // Decide whether the block is a hit under the adaptive policy. If that policy is in use, check
+    // whether the block is really stored. If not, check whether the policy would have kept it.
     const bool in_plan =
         is_active() && state != State::kAwaited ? state == State::kHeld : link.was_kept;
     if (depth >= skip && !link.since) ++never_seen;
@@ -191,8 +193,8 @@ void Plan::note_loss(AdaptivePolicy::Share number, bool retain) {
   Share& share = shares_[number];
   const double block = 1 / static_cast<double>(share.num_held);
   share.shortfall *= 1 - block / kShortfallFills;
-  // A node evicts a retained block when too few blocks are marked for eviction, so mark more. Skip
-  // this if a prompt was simply too long for the cache.
+  // If a node had to evict a block that we wanted to keep, we have marked too few blocks for
+  // eviction. Mark more from now on, unless the cause was a prompt too long for the cache.
   if (retain && is_active() && policy_.size(number) <= share.num_held)
     share.shortfall = std::min(kShortfallMax, share.shortfall + block);
 }

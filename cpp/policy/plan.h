@@ -1,15 +1,14 @@
-// Plan decides in advance which blocks to keep and which to evict, across all tiers and nodes. It
-// is part of the adaptive eviction policy. It runs on the leading master, on a standalone node, and
-// in the simulator.
+// The Plan class applies the adaptive eviction policy across all tiers and nodes. It decides in
+// advance which blocks to keep and which to evict. It runs on the leading master, on a standalone
+// node, and in the simulator.
 //
-// Plan steers eviction by sending hints to the nodes. When a client looks up a prompt, Plan marks
-// the prompt's blocks as *retain*. When the cache fills up, Plan marks some blocks as
-// *evict first*. Nodes follow the hints only while that beats LRU (policy_selector.h).
+// The Plan class sends two kinds of hint to the nodes:
+//   - *retain*, for the blocks of a prompt that a client has just looked up.
+//   - *evict first*, for blocks whose space will soon be needed.
+// The nodes ignore the hints whenever plain LRU works better (policy_selector.h).
 //
-// Plan measures the cache's capacity in blocks: those stored, plus those that still fit. It needs
-// no knowledge of block sizes, ranks or replicas.
-//
-// Plan marks blocks for eviction shortly before the nodes need the space.
+// The Plan class measures the cache's capacity in blocks rather than bytes. The capacity is the
+// number of stored blocks plus the number that still fit.
 //
 // A tenant at its quota may evict only its own blocks. Its evictions are therefore planned
 // separately, in a partition of the cache called a *share*.
@@ -35,23 +34,23 @@ class Plan {
    public:
     virtual ~Store() = default;
     virtual bool holds(const BlockKey& key) = 0;
-    // Sends an eviction hint to the nodes that hold these blocks. Returns, for each key, whether
-    // the block is stored.
+    // Tells the nodes to keep these blocks if `retain` is true, and otherwise to evict them first.
+    // Returns, for each key, whether the block is stored.
     virtual std::vector<bool> classify(std::span<const BlockKey> keys, bool retain) = 0;
   };
   using Tenant = AdaptivePolicy::Share;  // Zero means no tenant.
   Plan(Store& store, uint64_t seed) : store_(store), seed_(seed) {}
 
-  // Records that an engine looked up a prompt. The engine already has the first `skip` blocks. Set
-  // `needs_tail` if a cached prompt is useless without its last blocks, as with sliding-window
-  // attention.
+  // Records that an engine looked up a prompt. `skip` is the number of leading blocks that the
+  // engine already has. Set `needs_tail` for a model that cannot reuse a prompt without its last
+  // blocks, such as a sliding-window model.
   void matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time,
                bool needs_tail = false);
   // Records that a put appended blocks to a prompt. keys[0] is the block just before the new ones.
   // The call is ignored if that block is unknown.
   void extended(std::span<const BlockKey> keys);
-  // Records that a node has stored or dropped a shard of a block. Returns whether the block should
-  // be kept, or nullopt if the block is unknown.
+  // Call this when a node stores or drops one rank's shard of a block. Returns whether the policy
+  // wants to keep the block, or nullopt if the block is unknown.
   std::optional<bool> moved(const BlockKey& key, bool arrived);
   void set_at_quota(std::set<Tenant> tenants) { at_quota_ = std::move(tenants); }
   bool is_at_quota(Tenant tenant) const { return at_quota_.contains(tenant); }
@@ -61,8 +60,8 @@ class Plan {
     double ssd_share = 0;      // `ssd_share` is the SSD's fraction of the total capacity.
   };
   void set_room(const Room& room) { room_ = room; }
-  // Chooses one block, tells the nodes to evict it first, and returns its key. Returns nullopt if
-  // enough blocks are already chosen, or if none can be evicted.
+  // Marks one more block for eviction, and returns its key. Returns nullopt if enough blocks are
+  // already marked, or if none can be evicted.
   std::optional<BlockKey> evict_one();
   // Blocks can vanish without notice, for example when a node dies. Each call checks another batch
   // of blocks to see whether they are still stored.
@@ -74,8 +73,8 @@ class Plan {
   Nanos oldest_use() const;
   std::string audit() const;
 
-  // Returns whether the key names one TP rank's shard of a block. Such a key ends in a valid rank
-  // and world size, whereas a user-made key can end in any bytes.
+  // Returns whether the key looks like the key of one TP rank's shard of a block. A shard's key
+  // ends in a valid rank and world size.
   static bool is_shard(const BlockKey& key) {
     constexpr uint16_t kShardsMax = 256;
     return rank_of(key) < world_size_of(key) && world_size_of(key) <= kShardsMax;
@@ -88,7 +87,7 @@ class Plan {
   // A Record tracks one block. It is freed after Plan has chosen to evict the block and the nodes
   // have dropped it.
   struct Record {
-    BlockKey key;  // The key of rank 0 represents all shards of the block.
+    BlockKey key;  // A block has one key per TP rank. This field holds the key for rank 0.
     Tenant tenant = 0;
     State state = State::kVacant;
     bool named = false;  // matched() sets this flag temporarily to detect duplicate keys.
@@ -124,12 +123,12 @@ class Plan {
   std::unordered_map<uint64_t, BlockId> ids_;  // Maps a key's hash to its BlockId.
   std::deque<Record> records_;                 // This deque is indexed by BlockId.
   std::vector<BlockId> vacant_;
-  // These blocks were chosen for eviction before they were even stored. They may never arrive, so
-  // the oldest entries are dropped when the queue is full.
+  // The policy may choose to evict a block that has been looked up but not yet stored. This queue
+  // holds such blocks. Its length is limited, because some of them are never stored.
   std::deque<std::pair<BlockId, Ticks>> awaited_victims_;
   std::map<AdaptivePolicy::Share, Share> shares_{{0, {}}};
   std::set<Tenant> at_quota_;
-  // evict_one() resumes its search at `last_share_`, the cache partition that it tried last.
+  // `last_share_` is the partition of the cache in which evict_one() last looked for a victim.
   AdaptivePolicy::Share last_share_ = 0;
   // `ends_` is a small hash table for detecting repeated lookups of a prompt. It maps the hash of
   // the prompt's last block to the time of the lookup. A collision overwrites the older entry.
