@@ -23,7 +23,7 @@ import importlib.util
 try:
     from kvstore import _core
 except ImportError as error:
-    # If the extension exists but fails to load, re-raise the original error.
+    # The C++ extension may exist but fail to load. In that case, show the original error.
     if importlib.util.find_spec("kvstore._core") is not None:
         raise
     raise ImportError(

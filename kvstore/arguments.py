@@ -32,9 +32,10 @@ _SHOWN_NAME_MAX = 32
 def resolve_keys(
     spec: BlockSpec, keys: KeysLike
 ) -> tuple[npt.NDArray[np.uint8], int, list[str | bytes]]:
-    """Converts `keys` to a tuple: (key array, namespace version, original strings).
+    """Converts any supported form of `keys` to (key array, namespace version, strings).
 
-    Version 0 means the current version. The last item is empty if the keys are not strings.
+    A version of 0 means the current version. If the caller gave the keys as strings, the third item
+    lists them. Otherwise it is empty.
     """
     if isinstance(keys, Keys):
         if keys.namespace_id not in (None, spec.namespace_id):
@@ -80,7 +81,7 @@ def _listed(keys: Any) -> list[Any]:
 
 
 def check_skip(skip_blocks: int, count: int) -> int:
-    """Returns `skip_blocks` as an int. Raises InvalidArgument unless it is from 0 to `count`."""
+    """Returns `skip_blocks` as an int. Raises InvalidArgument if it is outside [0, count]."""
     skip_blocks = as_int(skip_blocks)
     if isinstance(skip_blocks, bool) or not isinstance(skip_blocks, int):
         raise InvalidArgument(f"skip_blocks={skip_blocks!r} is not an int")
@@ -119,9 +120,9 @@ def sources(spec: BlockSpec, blocks: Any, count: int, skip_blocks: int) -> _core
 
 
 def buffers_of(spec: BlockSpec, blocks: Any, count: int, *, writable: bool) -> _core.Buffers:
-    """Wraps the caller's buffers for `count` blocks, so that the C++ core can access them.
+    """Wraps the caller's buffers, so that the C++ core can access them.
 
-    A get passes `writable=True`, because it writes into the buffers.
+    `count` is the number of blocks. Set `writable` if the core will write into the buffers.
     """
     if count == 0 and hasattr(blocks, "__len__") and len(blocks) == 0:
         blocks = ()
@@ -138,7 +139,10 @@ def _too_few(message: str) -> bool:
 
 
 def check_shape(spec: BlockSpec, blocks: Any) -> None:
-    """Raises SpecMismatch if a block has the right number of axes but the wrong shape."""
+    """Compares each block's shape with `spec`, and raises SpecMismatch if they differ.
+
+    A block with a different number of dimensions is not checked.
+    """
     expected = spec.block_shape
     if expected is None:
         return
@@ -153,7 +157,7 @@ def check_shape(spec: BlockSpec, blocks: Any) -> None:
         if shape is not None and shape[1:] != expected and len(shape) == len(expected) + 1:
             _compare(spec, tuple(shape), (shape[0], *expected))
     except (TypeError, RuntimeError):
-        # Ignore a tensor whose `.shape` is unreadable, because the C++ core rejects it later.
+        # The tensor's shape could not be read. The C++ core will reject this tensor later.
         return
 
 

@@ -31,7 +31,7 @@ def _needed(what: str) -> Any:
 def optional(what: str, without: str) -> Any:
     """Builds the --connect option for a command that ignores KVSTORE_ADDRESS.
 
-    The arguments are the option's help text, and the default value to show in --help.
+    The `what` argument is the help text. The `without` argument is the default that --help shows.
     """
     text = f"{what} {VARIABLE} is not read."
     return typer.Option("--connect", metavar="ADDRESS", help=text, show_default=without)
@@ -53,8 +53,8 @@ AsMaster = Annotated[
 def given_address(connect: str | None, other: str | None) -> str | None:
     """Returns the store address from the command line, or None if there is none.
 
-    `connect` is the value of --connect. `other` is an address given in the older way, as an
-    argument or with --master. Raises InvalidArgument if the address is empty or the two differ.
+    The `other` parameter holds the positional address or --master, which are older forms of
+    --connect. Raises InvalidArgument for an empty address or for conflicting addresses.
     """
     if connect is not None and other is not None and connect != other:
         raise InvalidArgument(

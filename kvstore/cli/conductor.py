@@ -18,7 +18,7 @@ from kvstore.conductor.router import ROUTERS
 from kvstore.errors import InvalidArgument
 
 PORT: Final = 8080
-# By default, shutdown waits up to `DRAIN_S` seconds, which lets most running responses finish.
+# By default, running requests get `DRAIN_S` seconds to finish at shutdown. That is enough for most.
 DRAIN_S: Final = 60.0
 OBJECTIVES: Final = Objectives()
 

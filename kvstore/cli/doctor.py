@@ -309,9 +309,9 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
 
 
 def _own(spec: kvstore.BlockSpec, secret: bytes) -> kvstore.BlockSpec:
-    """Returns a copy of `spec` for the tenant that owns the auth token `secret`.
+    """Returns a copy of `spec` with its tenant taken from the auth token.
 
-    A tenant's token can only access that tenant's blocks.
+    A tenant's token gives access only to that tenant's blocks.
     """
     return replace(spec, tenant=tenant_in(secret))
 
@@ -356,7 +356,7 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
             stored = store.put(name, [block])
             came = stored.ok and store.get(name, [back]).ok and back == block
             transport, usage = store.transport, store.usage()
-            # If the node fails after a successful put and get, suspect an offline SSD.
+            # The put and the get have worked. If the removal fails, an SSD is probably offline.
             if came:
                 advice = CAUSES["disk_off"].remedy
             try:
@@ -364,7 +364,7 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
             except KvstoreError:
                 usage = store.usage()
                 if not usage.ssd_disks or (usage.ssd_on and not usage.ssd_disks_off):
-                    # Ignore the error only if an offline SSD explains it.
+                    # No SSD is offline, so this error is unexpected.
                     raise
     except KvstoreError as error:
         return Finding(about, "broken", str(error), advice)

@@ -27,7 +27,7 @@ _RANK_BYTES_MAX: Final = _GIB
 _SHARE_OF_PLAIN_MIN: Final = 0.9
 _SLOWDOWN_PERCENT_MAX: Final = 5.0
 _PIN_S_PER_GIB_MAX: Final = 0.25
-# Pinning host memory can stall kernel launches. A stall of about one decode step is acceptable.
+# Kernel launches can stall while memory is being pinned. Tolerate about one decode step of delay.
 _STALL_MS_MAX: Final = 10.0
 _BUDGET: Final = "KVSTORE_GPU_PIN_BUDGET_MIB"
 _PIN_ADVICE: Final = "Give the pool huge pages, or pin less of it with KVSTORE_GPU_PIN_MIB."
@@ -183,7 +183,7 @@ class _Steps:
         sample = size_text(int(min(cost["pinned_bytes"] for cost in costs)))
         yield Finding(self.name, "ok", f"each GPU has pinned {sample}, which is scaled to {size}")
         seconds = [cost["seconds"] * planned / cost["pinned_bytes"] for cost in costs]
-        # Allow at least 1 s, because the measurement also includes the time to connect.
+        # The measured time includes connecting to the node, so the limit is at least 1 s.
         most_s = max(1.0, _PIN_S_PER_GIB_MAX * planned / _GIB)
         yield at_most(f"time to pin {size}", seconds, most_s, "s", _PIN_ADVICE)
         mib = [cost["gpu_bytes"] * planned / cost["pinned_bytes"] / _MIB for cost in costs]
@@ -237,8 +237,9 @@ class _Steps:
 
 
 def _ability(about: str, whys: Sequence[str], advice: str) -> Finding:
-    """Combines per-GPU results into one finding. The `whys` list has each GPU's failure reason, or
-    an empty string if that GPU passed.
+    """Combines the results of all GPUs into one finding.
+
+    `whys[i]` says why GPU i failed the check. It is empty if that GPU passed.
     """
     if failed := [f"GPU {number}: {why}" for number, why in enumerate(whys) if why]:
         return Finding(about, "broken", "; ".join(failed), advice)

@@ -12,7 +12,7 @@ from kvstore.config import size_text
 NO_LIMIT: Final = 2**64 - 1
 EXAMPLE_BYTES: Final = 100 << 30
 TIB: Final = 1 << 40
-# To start, a store needs `SPARE_BYTES` of free host memory on top of its pool and page tables.
+# Besides its pool and page tables, a store needs this much free host memory at startup.
 SPARE_BYTES: Final = 64 << 20
 
 

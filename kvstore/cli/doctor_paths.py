@@ -24,7 +24,7 @@ NEAR: Final = {
 
 
 def nearest_nics(gpus: Sequence[str], root: str = "") -> Iterator[Finding]:
-    """Lists the NICs of each GPU in order of preference. `gpus` are PCI addresses."""
+    """Lists the NICs nearest to each GPU, best first. The GPUs are given by PCI address."""
     for number, gpu in enumerate(gpus):
         groups = [f"{', '.join(nics)} {NEAR[near]}" for near, nics in _core.nics_near(gpu, root)]
         found = "; then ".join(groups) or "sysfs shows no physical NIC, so all paths count alike"

@@ -44,11 +44,10 @@ def drain_command(
     """Move a node's blocks to other nodes, so that it can be stopped. The most recently used blocks
     move first. A draining node receives no puts, and clients prefer other replicas for reads.
 
-    Each block is copied once. In a full cluster, the drain skips blocks that are too old for the
-    other nodes to keep. When a drained node stops, it deletes the moved blocks from its SSD and
-    leaves the cluster. If blocks remain on its SSD, it instead counts as absent until
-    --strike-off-s. Ctrl-C stops only the progress bar. The command contacts only the node, so
-    KVSTORE_ADDRESS is not read.
+    Each block is copied once. If the other nodes are full, the oldest blocks may be skipped. When
+    a drained node stops, it deletes the moved blocks from its SSD and leaves the cluster. If blocks
+    remain on its SSD, it instead counts as absent until --strike-off-s. Ctrl-C stops only the
+    progress bar. The command contacts only the node, so KVSTORE_ADDRESS is not read.
 
     The exit code is 0 if the node is drained or safe to stop, 1 if --dry-run found blocks that
     would be lost without a drain, and 2 if the drain or the dry run failed.
@@ -127,7 +126,7 @@ def _follow(node: str, token: bytes) -> _core.DrainProgress:
     console = Console(stderr=True)
     columns = ("draining", BarColumn(), MofNCompleteColumn(), "blocks", TimeElapsedColumn())
     progress = _core.drain_at(node, token, "begin", TIMEOUT_NS)
-    # If the node has no master when the drain starts, give up at once.
+    # A drain needs a master. Do not wait for one if it is already missing at the start.
     gives_up = time.monotonic()
     with Progress(*columns, console=console, disable=not console.is_terminal) as bar:
         task = bar.add_task("", total=None)

@@ -164,8 +164,9 @@ def _explain(
 ) -> Explanation | None:
     """Explains where the prompt's cached prefix ends.
 
-    Block keys depend on the TP size, so all `sizes` are tried and the longest match wins.
-    Returns None if the namespace has a secret salt or an unknown BlockSpec.
+    Block keys depend on the TP size, so this function tries each TP size in `sizes` and keeps the
+    longest match. It returns None if it cannot compute the keys, for example because they use a
+    secret salt.
     """
     if not space.spec or "salt" in space.spec:
         return None
@@ -210,8 +211,9 @@ def split_warnings(demand: Demand) -> list[str]:
 
 
 def headline_lines(demand: Demand) -> list[str]:
-    """Returns text lines that show the store's hit ratio, and what share of recent prompt tokens
-    came from the engines' caches, from the store, or from prefill.
+    """Formats the store's hit ratio, and a breakdown of recent prompt tokens by source.
+
+    The sources are the engines' caches, the store, and prefill.
 
     REQUIRES: at least one token was looked up.
     """

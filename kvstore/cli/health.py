@@ -24,10 +24,10 @@ _UNREPORTED_DEFAULTS: Final = {"version": "", "unreachable": False, "disks_full"
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """A store's health report.
+    """The health report of a store.
 
-    `sums` has the cluster-wide counters. `servers` is a comma-separated list of the addresses that
-    replied.
+    The `sums` field holds the cluster-wide counters. The `servers` field lists the servers that
+    replied, separated by commas.
     """
 
     problems: list[Problem]
@@ -48,7 +48,7 @@ class _Answer:
     server: str
     version: str
     status: MasterStatus | None = None  # Only a master has a status.
-    # Since release 0.5, a master also reports the health of the whole cluster.
+    # `report` describes the health of the whole cluster. Masters have sent it since release 0.5.
     report: Mapping[str, Any] | None = None
     # `leader` is the name of the elected master. Only releases before 0.5 report it.
     leader: str = ""
@@ -99,10 +99,10 @@ def health_at(servers: str, token: bytes) -> Health:
 
 
 def _own_problems(answer: _Answer) -> list[Problem]:
-    """Returns the problems of the master that sent `answer`.
+    """Returns the health problems of the master that sent `answer`.
 
-    The master's report is preferred, because it leaves out brief stalls. Masters before release 0.5
-    send no report, so their current status is used.
+    Since release 0.5, a master lists its own problems and filters out brief stalls. For an older
+    master, the problems are derived from its current status.
     """
     if (own := answer.status) is None:
         return []
@@ -113,7 +113,7 @@ def _own_problems(answer: _Answer) -> list[Problem]:
 def _with_unanswered(problems: list[Problem], errors: Mapping[str, KvstoreError]) -> list[Problem]:
     """Adds a health problem for each master that this command could not reach."""
     silent = [each for each in problems if each.cause == "master_silent"]
-    # `problems` may already list these masters under their etcd names, so compare only the counts.
+    # Compare the lists by length, because a master's name in etcd may differ from its address.
     if len(errors) <= len(silent):
         return problems
     kept = [each for each in problems if each not in silent or each.subject in errors]
@@ -131,7 +131,7 @@ def _ask(server: str, token: bytes) -> _Answer | KvstoreError:
         try:
             reply = call(server, token, {"do": "health" if wire >= 5 else "list"})
         except InvalidArgument:
-            # Nodes and release 0.1 masters reject admin calls.
+            # This server takes no admin calls. It is either a node or a master of release 0.1.
             return _Answer(server, version)
     except KvstoreError as error:
         return error

@@ -21,7 +21,7 @@ PROMPT_TOKENS: Final = 2000
 
 
 class DemoCommand(TyperCommand):
-    """A command that accepts `--model` without a value, which typer does not support."""
+    """Lets the user pass `--model` without a value. Plain typer does not allow that."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Fills in the default model where `--model` has no value, then parses the arguments."""

@@ -41,7 +41,7 @@ def mooncake_command(
             print(folder)
             return
         paths = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
-        # This variable stops SGLang from starting Mooncake's transfer engine, which is not needed.
+        # kvstore does not need Mooncake's transfer engine, so tell SGLang not to start it.
         environment = {"SGLANG_HICACHE_MOONCAKE_REUSE_TE": "0", **os.environ, "PYTHONPATH": paths}
         sys.stdout.flush()
         try:

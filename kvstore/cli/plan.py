@@ -116,9 +116,9 @@ def plan_command(
         ),
     ] = None,
 ) -> None:
-    """Estimate how much prefill the store would save at different sizes, beyond what the engines'
-    own caches save. The traffic comes from a running cluster or a trace. Given prices and a prefill
-    speed, also find the cheapest size. With a trace, KVSTORE_ADDRESS is not read.
+    """Estimate how much prefill the store would save, for a range of sizes. Hits in the engines'
+    own caches do not count. The traffic comes from a running cluster or a trace. Give prices and a
+    prefill speed to find the cheapest size. With a trace, KVSTORE_ADDRESS is not read.
 
     \b
     Examples:

@@ -49,7 +49,7 @@ def sessions_command(
         if tenant_in(token):
             raise InvalidArgument("sessions are listed with the cluster's token, not a tenant's")
         nodes, _ = _core.nodes_at(address, token, TIMEOUT_NS)
-        # Skip node number 0, which is the node at `address` itself.
+        # A node lists itself as number 0. Skip that entry, so that the node is not queried twice.
         members = {node["reached_at"]: ",".join(node["paths"]) for node in nodes if node["number"]}
         servers = [*each_master(address), *sorted(members)]
         with ThreadPoolExecutor(SERVERS_AT_ONCE) as threads:
@@ -69,7 +69,10 @@ def sessions_command(
 
 
 def _sessions_at(server: str, paths: str, token: bytes) -> tuple[list[dict[str, Any]], str]:
-    """Returns a server's client sessions, oldest first, and an error if the list is incomplete."""
+    """Returns (sessions, error) for one server, with the oldest client session first.
+
+    The error text is empty if the list is complete.
+    """
     try:
         sessions, whole = _core.sessions_at(paths, token, TIMEOUT_NS)
     except KvstoreError as error:

@@ -127,7 +127,10 @@ def _end(number: int, _frame: object) -> None:
 
 
 def token_file_for(connect: str | None, given: Path | None) -> Path | None:
-    """Returns the --token-file path. With --connect, the default is KVSTORE_TOKEN_FILE."""
+    """Returns the path given by --token-file.
+
+    If the user passed --connect without --token-file, the path comes from KVSTORE_TOKEN_FILE.
+    """
     named = os.environ.get("KVSTORE_TOKEN_FILE")
     return Path(named) if given is None and connect is not None and named else given
 

@@ -42,7 +42,7 @@ from kvstore.sim.live import Compared, LiveOptions, compare
 from kvstore.sim.paper import caveats, draw, row_of, tally, verdict, write_report
 
 LIVE: Final = LiveOptions()
-# These divisors set the default cache sizes. For example, 5 means 1/5 of the trace's unique blocks.
+# By default, the simulated caches hold 1/2, 1/5, 1/10, 1/30 and 1/100 of the trace's unique blocks.
 SHARES: Final = (2, 5, 10, 30, 100)
 
 sim_app = typer.Typer(

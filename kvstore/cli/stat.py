@@ -167,8 +167,10 @@ def _parts(look: _Look, before: dict[str, int] | None) -> Iterator[RenderableTyp
 
 
 def _nodes_table(nodes: list[dict[str, Any]], before: dict[str, int] | None) -> Table:
-    """Builds the table of nodes. With --watch, the `before` argument has the counters from the
-    previous refresh, which are used to compute request rates.
+    """Builds the table of nodes.
+
+    With --watch, the table shows request rates. They are computed from the previous refresh's
+    counters, which the caller passes as `before`.
     """
     table = Table("node", box=None, padding=(0, 1, 0, 0))
     table.add_column("address", min_width=max(len(node["address"]) for node in nodes), no_wrap=True)

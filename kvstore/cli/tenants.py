@@ -25,7 +25,7 @@ from kvstore.tokens import check_tenant, tenant_token
 ASK_S: Final = 3
 CHANGE_S: Final = 15
 ID_SHOWN: Final = 12
-# A quota below this is rejected if it has no unit. For example, `--dram 200` is probably a mistake.
+# A quota like `--dram 200` probably lacks its unit, so plain numbers below this limit are rejected.
 BARE_BYTES_MIN: Final = 4096
 TenantName = Annotated[str, typer.Argument(metavar="TENANT", help="As in BlockSpec(tenant=...).")]
 
@@ -102,9 +102,9 @@ def token(
     ] = None,
     master: AsMaster = None,
 ) -> None:
-    """Print a token that gives access only to this tenant's namespaces. It is derived from the
-    cluster's token, so masters and nodes accept it at once. If the tenant's token was ever revoked,
-    pass --connect to get the current one.
+    """Print a token that gives access only to this tenant's namespaces. The token is derived from
+    the cluster's token, and needs no registration. If you have ever revoked a token of this tenant,
+    pass --connect to get a valid one.
 
     \b
     Example:
@@ -306,10 +306,10 @@ def clear(
 
 
 def _unheard(master: str, secret: bytes) -> list[str]:
-    """Returns the nodes that have been silent ever since the master started. The master does not
-    know which namespaces these nodes hold.
+    """Returns the nodes that have not contacted the master since the master started.
 
-    Returns an empty list if the master is older than release 0.5, which added this query.
+    Such a node could hold blocks of any namespace. Masters before release 0.5 do not support this
+    query, so the result is then empty.
     """
     try:
         return list(call(master, secret, {"do": "unheard"})["nodes"])
@@ -318,9 +318,7 @@ def _unheard(master: str, secret: bytes) -> list[str]:
 
 
 def _is_down(node: str) -> bool:
-    """Returns whether the node's port refuses connections, which shows that the node is dead and
-    not just unresponsive.
-    """
+    """Returns True if the node refuses connections. A timeout does not prove that it is down."""
     try:
         socket.create_connection(split_address(node, "node"), ASK_S).close()
     except (OSError, UnicodeError, InvalidArgument) as error:

@@ -57,14 +57,14 @@ def open_trace(
     options = TraceOptions(block_tokens=block_tokens, time_unit=unit, rate=rate, model=files)
     with progress_bar("reading, %", PROGRESS_STEPS) as advance, suppress(MemoryError):
         return load_trace(path, options, advance, compact=True)
-    # Report the MemoryError outside the `with` block, once the partly read trace has been freed.
+    # Memory has run out. The partly read trace is freed by now, so there is room to report that.
     raise InvalidArgument(
         f"{path}: memory has run out while reading it; give this process more, or a part of it"
     )
 
 
 def note_found(path: Path, trace: Trace) -> None:
-    """Prints the detected format of a trace, and the reader's warnings, to stderr."""
+    """Prints a trace's detected format and any parsing warnings to stderr."""
     note(f"{path}: {trace.found}")
     for words in trace.warnings:
         note(f"warning: {words}")

@@ -64,7 +64,7 @@ def to_tokenize(path: str, body: Body) -> tuple[Body, list[Piece]]:
 
 
 def untokenized(asked: Body) -> list[Piece]:
-    """Returns the prompt's text, so that its tokens can be estimated if /tokenize fails."""
+    """Returns the prompt's text. It is used to estimate the token count if /tokenize fails."""
     schemas = [json.dumps(asked[name]) for name in ("tools", "response_format") if asked.get(name)]
     return [*schemas, *pieces_of(asked.get("prompt") or asked.get("messages"))]
 
@@ -104,9 +104,9 @@ def answer_tokens(body: Body) -> int | None:
 
 
 def may_fit(body: Body, tokens: int, tokens_max: int | None) -> bool:
-    """Returns False if the request's `max_tokens` is below 1 or too large for the context.
+    """Returns whether the request's `max_tokens` is positive and fits in the model's context.
 
-    The prefill engine cannot check this, because it never sees the client's `max_tokens`.
+    A prefill engine would not notice a bad value, because it is always sent `max_tokens=1`.
     """
     wanted = answer_tokens(body)
     return wanted is None or (wanted > 0 and (tokens_max is None or tokens + wanted <= tokens_max))
@@ -120,7 +120,7 @@ def for_prefill(path: str, body: Body, node: str) -> bytes:
     dropped = ("stream_options", "min_tokens", "max_completion_tokens", "n", "best_of")
     asked = {name: value for name, value in body.items() if name not in dropped}
     asked |= {"max_output_tokens": 1, "store": False} if path == RESPONSES else {"max_tokens": 1}
-    # Always send "kvstore_node". It tells an engine with several KV connectors to use kvstore.
+    # An engine may have several KV connectors. Sending "kvstore_node", even empty, selects kvstore.
     params = {"do_remote_decode": True, "do_remote_prefill": False, "kvstore_node": node}
     return json.dumps(asked | {"stream": False, "kv_transfer_params": params}).encode()
 
@@ -161,7 +161,7 @@ def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
 def for_decode(text: bytes, params: Body) -> bytes:
     """Adds the prefill engine's `kv_transfer_params` to the client's request."""
     body = json.loads(text)
-    # NIXL frees the KV after one read, so bypass NIXL if the request asks for several completions.
+    # With n > 1, the KV is read several times. NIXL allows only one read, so drop its parameters.
     if "remote_block_ids" in params and body.get("n") not in (None, 1):
         params = {name: value for name, value in params.items() if name.startswith("kvstore_")}
     return json.dumps(body | {"kv_transfer_params": params}).encode()
@@ -176,11 +176,12 @@ def past_greeting(beginning: bytes) -> bytes:
 
 
 def only_greets(beginning: bytes) -> bool:
-    """Returns whether a /v1/responses stream has sent only status events so far, and no token.
+    """Returns whether a /v1/responses stream has sent only status events so far.
 
-    The conductor holds these events back, so that it can still fail over to another engine. Returns
-    False for a `background: true` response, whose client needs the response id at once.
+    The conductor delays these events until the first token, so that it can still retry on another
+    engine.
     """
+    # Do not delay a `background: true` response, because its client needs the response id at once.
     if not beginning.startswith(b"event: response.") or _BACKGROUND.search(beginning):
         return False
     rest = past_greeting(beginning)
@@ -204,7 +205,8 @@ def model_of(body: bytes) -> str:
         return found[1].decode(errors="replace") if found else ""
     try:
         return str(json.loads(body)["model"] or "")
-    except (ValueError, KeyError, TypeError, RecursionError):  # The engine will report bad JSON.
+    # If the body is malformed, leave it to the engine to reject the request.
+    except (ValueError, KeyError, TypeError, RecursionError):
         return ""
 
 

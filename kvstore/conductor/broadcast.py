@@ -18,10 +18,10 @@ REASON_BYTES_MAX: Final = 1000  # Each engine's error message is cut to this len
 
 
 async def broadcast(fleet: Fleet, relay: Relay, request: web.Request) -> web.StreamResponse:
-    """Sends the request to every engine, whether or not it is healthy.
+    """Sends the request to all engines, including unhealthy ones.
 
-    Returns the first engine's response if all succeed. Otherwise the response lists the engines
-    that failed, and has the highest of their HTTP statuses.
+    If all succeed, returns the first engine's response. Otherwise, returns an error that lists the
+    failed engines. The error's HTTP status is the highest one among those engines.
     """
     body, engines = await request.read(), fleet.engines
     if not engines:
@@ -37,7 +37,7 @@ async def broadcast(fleet: Fleet, relay: Relay, request: web.Request) -> web.Str
             return Page(error.answer.status, said if isinstance(said, bytes) else b"")
         if request.path in CACHE_RESETS and _succeeded(page):
             fleet.forget_cache(engine)
-        # Refresh the engine's state, as the request may have put it to sleep or loaded a LoRA.
+        # The request may have changed the engine's sleep state or LoRA adapters, so query them.
         await fleet.scrape(engine, credentials_of(request))
         return page
 

@@ -53,12 +53,13 @@ class ConductorOptions:
     objectives: Objectives = field(default_factory=Objectives)
     cost: CostModel = A800_LLAMA_70B_SERVED
     block_tokens: int = 512
-    group_size: int = 1  # `group_size` is the number of pipeline-parallel stages of a prefill.
+    # Each prefill instance is a pipeline with `group_size` stages.
+    group_size: int = 1
     seed: int = 0  # The seed affects only the "random" routing policy.
     # A prompt with fewer than `local_tokens` uncached tokens is prefilled on its decode instance.
     local_tokens: int = 0
-    # This caps the scheduler's index of cached blocks. 0 means no cap.
-    # Engines may not report their evictions, so an uncapped index could grow forever.
+    # The scheduler remembers the locations of at most this many blocks. 0 means no limit.
+    # Some engines never report evictions, so without a limit the scheduler's memory keeps growing.
     remembered_blocks: int = 0
 
     def __post_init__(self) -> None:
@@ -91,16 +92,17 @@ class Outlook:
     # `queues_s` maps each instance to the queueing delay of a new prompt.
     queues_s: Mapping[int, float]
     cost: CostModel
-    # `others[i]` is the number of running requests that were sent directly to instance i.
+    # `others[i]` is the number of running requests on instance i that bypassed this scheduler.
     others: Mapping[int, int] = field(default_factory=dict)
-    # `held[i]` is the number of the prompt's leading blocks that are stored on instance i's host.
+    # `held[i]` is the length in blocks of the prefix that the store holds on instance i's host.
     held: Mapping[int, int] = field(default_factory=dict)
     # `stored` is the number of prefix blocks that every instance could load from the store.
     stored: int = 0
     # `handover_s` is the predicted time from the end of prefill to the decode engine's first token.
     handover_s: float = 0.0
     decode_s: float = DECODE_S
-    enforce_ttft: bool = True  # If False, the request is never rejected for its predicted TTFT.
+    # If True, the request may be rejected when its predicted TTFT is too long.
+    enforce_ttft: bool = True
     enforce_tbt: bool = True
     # If True, the routing decision also lists the predicted TTFT of every candidate instance.
     compared: bool = False
@@ -120,7 +122,7 @@ class Decision:
     outlook: Outlook
     # `routes` has the predicted TTFT of every candidate instance, if the caller asked for that.
     routes: Sequence[Route]
-    # `known_blocks` counts the prefix blocks that earlier requests left on the chosen instance.
+    # `known_blocks` is the number of prefix blocks that the chosen instance has served before.
     known_blocks: int
 
 
@@ -159,8 +161,8 @@ class Conductor:
     ) -> Decision:
         """Routes a new request, and admits or rejects it.
 
-        `tokens` is the prompt's length, and `keys` identify its blocks. An admitted request adds to
-        the load at once, and its blocks are recorded as cached on the chosen instance.
+        `tokens` is the prompt's length, and `keys` lists its block keys. If the request is
+        admitted, the scheduler immediately updates the chosen instance's load and cached blocks.
         """
         options, view = self.options, outlook or self._as_planned(now)
         remembered = self.prefixes.match(keys)
@@ -197,7 +199,10 @@ class Conductor:
         return Decision(chosen, decode, refused, prefilled_s, split, ttft_s, view, routes, known)
 
     def prefilled(self, decision: Decision, tokens: int) -> str | None:
-        """Records the end of a prefill. Returns a reason to reject, or None if decoding starts."""
+        """Records the end of a prefill, and decides whether the request may decode.
+
+        Returns None if it may, or else the reason for rejecting it.
+        """
         instance, view = decision.decode, decision.outlook
         requests = self._decoding[instance] + view.others.get(instance, 0) + 1
         after_s = view.cost.step(requests, self._contexts[instance] + tokens)
@@ -274,7 +279,7 @@ class Conductor:
         ]
         if router == "kvcache_centric" and view.stored > max(own.values()):
             places.append(STORE)
-            # The store can supply KV but cannot prefill, so give it an infinite queueing delay.
+            # The store is only a source of KV. An infinite queue keeps requests from going there.
             candidates.append(Candidate(math.inf, view.stored))
 
         def named(found: Route) -> Route:

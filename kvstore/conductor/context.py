@@ -40,7 +40,7 @@ class FailedAttempts:
 
     def add(self, engine: Engine, error: EngineFailed) -> None:
         """Records a failure, so that the request is not retried on this engine."""
-        # Sleep mode is not a failure. If all engines sleep, the request must wait at one of them.
+        # Keep a sleeping engine eligible for retries, because all the others may be asleep too.
         if error.kind is not Failure.RECALLED:
             self.errors[engine] = error
 
@@ -76,8 +76,8 @@ class RequestContext:
     engines: Sequence[Engine]
     # Before a retry, `find_engines` looks up which engines can serve the request now.
     find_engines: Callable[[], Awaitable[Sequence[Engine]]]
-    # If its engine enters sleep mode, the request moves to another engine that serves this model.
-    # Set `recall_for` to None to keep the request on a sleeping engine.
+    # `recall_for` names the requested model, for rerouting the request if its engine sleeps.
+    # If `recall_for` is None, the request waits for a sleeping engine to wake up.
     recall_for: str | None
     on_first_bytes: Callable[[Engine, bytes], None]
     attempts: int = 0

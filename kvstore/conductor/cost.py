@@ -13,7 +13,7 @@ from kvstore.config import show
 from kvstore.errors import InvalidArgument
 from kvstore.text import read_text
 
-# A cost model may set these bandwidths to infinity, so that copying KV takes no time.
+# These CostModel fields are bandwidths. Unlike the other fields, they may be infinite but not 0.
 SPEEDS: Final = ("link_bytes_per_s", "load_bytes_per_s")
 
 
@@ -103,7 +103,7 @@ A800_LLAMA_70B: Final = CostModel(
     step_request_s=0.15e-3,
     step_token_s=36e-9,
 )
-# This preset is based on end-to-end measurements. It predicts much slower decode for large batches.
+# This preset takes its decode times from end-to-end serving, where large batches are much slower.
 A800_LLAMA_70B_SERVED: Final = replace(
     A800_LLAMA_70B,
     name="a800-llama-70b-served",

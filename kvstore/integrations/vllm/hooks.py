@@ -69,9 +69,10 @@ def watch_engine(scheduler: Watcher) -> None:
 
 
 def watch_resets(block_pool: Any, events: Events) -> None:
-    """Notifies the event publisher whenever vLLM sends AllBlocksCleared.
+    """Notifies kvstore's event publisher whenever vLLM resets its prefix cache.
 
-    On that event, routers forget all of the engine's blocks, including those in kvstore.
+    A reset sends the AllBlocksCleared event to KV-aware routers. They then forget all of the
+    engine's blocks, even those that are still in kvstore.
     """
     _events[block_pool] = events
     _wrap_if_there(internals.RESET_BLOCK_POOL, _with_pool_reset, "routers lose blocks at a reset")
@@ -139,9 +140,9 @@ def _with_lora_manager(plain: Callable[..., Any], wrapper: Any, *given: Any, **n
 
 
 def _before_rpc(method: object, *_: Any, **__: Any) -> None:
-    """Treats a worker RPC with `weight` in its name as a possible weight update.
+    """Assumes that a worker RPC may update the weights if its name contains "weight".
 
-    The match is this broad because trainers add their own methods to the workers.
+    A fixed list of names would not work, because training frameworks define their own RPCs.
     """
     name = method if isinstance(method, str) else getattr(method, "__name__", "")
     if "weight" in name.lower() and name not in internals.LEAVE_WEIGHTS_ALONE:
@@ -167,7 +168,10 @@ def _weights_of(core: Any) -> list[WeightVersion]:
 
 
 def _before_shared_request(*_: Any, **__: Any) -> None:
-    """Records that kvstore runs inside a MultiConnector. kvstore's config does not reveal this."""
+    """Records that kvstore runs inside a MultiConnector.
+
+    A hook is needed, because the connector cannot tell from its own config.
+    """
     for scheduler in _schedulers:
         scheduler.alone = False
 
@@ -175,8 +179,7 @@ def _before_shared_request(*_: Any, **__: Any) -> None:
 def _before_pause() -> None:
     """Waits for all transfers before vLLM's sleep mode unmaps the KV pages.
 
-    Transfers may still be in flight, because an in-process engine goes to sleep without running a
-    final step.
+    An in-process engine can go to sleep while transfers are still running.
     """
     for worker in _workers:
         worker.pause()

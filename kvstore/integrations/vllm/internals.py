@@ -66,7 +66,7 @@ def _require_field(module: str, owner: str, name: str) -> None:
 
 
 def check_scheduler() -> None:
-    """Checks at startup that vLLM has all the fields that the scheduler needs."""
+    """Checks at startup that vLLM's classes have the fields that the connector reads."""
     for name in ("kv_connector_block_state", "new_block_ids_to_zero", "kv_cache_block_copies"):
         _require_field("vllm.v1.core.sched.output", "SchedulerOutput", name)
     _require_field(SHARE_REQUEST.module, "MultiKVConnectorMetadata", "metadata")
@@ -79,16 +79,16 @@ def check_scheduler() -> None:
         cache_salt="salt",
         prompt_embeds=None,
     )
-    # Check that vLLM still tags its extra hash keys with "lora" and "mm", as keys.py expects.
+    # keys.py relies on vLLM to label LoRA and media hash inputs as "lora" and "mm", so check that.
     if missing := {"lora", "mm"} - {key[0] for key in block_extra_keys(request, 0, 1, 0)[0] or ()}:
         raise AttributeError(f"generate_block_hash_extra_keys has no tag {min(missing)!r}")
 
 
 def checkpoints(step: Any) -> dict[int, tuple[str, int]]:
-    """Returns the Mamba checkpoints of this prefill step, as {page: (request id, n)}.
+    """Returns the pages in which vLLM saves a Mamba state partway through this prefill step.
 
-    Each page holds the state after the request's first n tokens of this step. These pages are not
-    in any block table.
+    The result maps each page to (request id, n), where the state is taken n tokens into the step.
+    These pages are not in any block table.
     """
     by_table = (step.mamba_prefill_checkpoints or {}) if _since(36) else {}
     return {
@@ -110,7 +110,7 @@ class Method:
     name: str
 
     def find(self) -> tuple[type, Any]:
-        """Imports the class, and returns it together with the method's function."""
+        """Imports the vLLM class that owns this method, and returns (class, method)."""
         owner = _name(self.module, self.owner)
         return owner, getattr(owner, self.name)
 
@@ -145,7 +145,10 @@ LEAVE_WEIGHTS_ALONE: Final = (
 
 
 def early_page_writers(vllm_config: Any) -> list[Method]:
-    """Returns the model runner methods that zero or copy pages before `handle_preemptions`."""
+    """Returns the model runner methods that overwrite pages early in a step.
+
+    These methods run before vLLM calls the connector's `handle_preemptions`.
+    """
     runners = []
     if runner_v2(vllm_config) and not _since(36):
         runners.append(("vllm.v1.worker.gpu.model_runner", "GPUModelRunner"))
@@ -172,7 +175,7 @@ def settings_of(config: Any) -> tuple[dict[str, object], dict[str, object]]:
     values, defaults = {}, {}
     for each in dataclasses.fields(config):
         values[each.name] = getattr(config, each.name, None)  # vLLM leaves some fields unset.
-        # A default is either on the dataclass field or wrapped in a pydantic Field.
+        # vLLM wraps some default values in a pydantic Field, so unwrap those.
         holder: Any = each.default if hasattr(each.default, "default_factory") else each
         if callable(holder.default_factory):
             defaults[each.name] = holder.default_factory()
@@ -182,9 +185,9 @@ def settings_of(config: Any) -> tuple[dict[str, object], dict[str, object]]:
 
 
 def has_v1_runner() -> bool:
-    """Returns whether this vLLM still has the V1 model runner.
+    """Returns whether this vLLM release still has the V1 model runner.
 
-    Only that runner can be made to finish each step before the next one is scheduled.
+    Synchronous loads need that runner, because it can run steps without overlapping them.
     """
     return not _since(34)
 
@@ -197,12 +200,13 @@ def runner_v2(vllm_config: Any) -> bool:
 def promised_depth(vllm_config: Any) -> int:
     """Returns the maximum number of steps that vLLM can have queued on the GPU.
 
-    Returns 0 if vLLM may write to a page after freeing it (see queued_steps.py).
+    The special value 0 makes every KV load wait for all queued steps. It is returned if those steps
+    might write to pages that vLLM has already freed (see queued_steps.py).
     """
     if not _since(36):
         return 0
     # With pipeline parallelism, vLLM may still write a Mamba state after its request has finished.
-    # With the ReplaySSM option, vLLM writes Mamba states after the step has returned its output.
+    # With its ReplaySSM option, vLLM may still write a Mamba state after the step has ended.
     stages = vllm_config.parallel_config.pipeline_parallel_size
     if stages > 1 or vllm_config.cache_config.use_replayssm:
         return 0
@@ -212,7 +216,10 @@ def promised_depth(vllm_config: Any) -> int:
 
 
 def ray_compiles_graph() -> bool:
-    """Returns whether Ray uses its compiled graph, which forwards only the last stage's output."""
+    """Returns whether vLLM's Ray executor uses a compiled graph.
+
+    With a compiled graph, the scheduler hears only from the last pipeline stage.
+    """
     return not _since(33) and not environment("VLLM_USE_RAY_V2_EXECUTOR_BACKEND")
 
 
@@ -230,7 +237,7 @@ def variables(known: Container[str]) -> tuple[dict[str, object], dict[str, objec
     for name, read in _name("vllm.envs", "environment_variables").items():
         if name in os.environ and name not in known:
             values[name] = read()
-            # The only way to learn the default is to read the variable while it is unset.
+            # Unset the variable for a moment. That is the only way to get its default from vLLM.
             given = os.environ.pop(name)
             try:
                 defaults[name] = read()
@@ -276,10 +283,11 @@ def draft_keeps_kv(vllm_config: Any) -> bool:
 
 
 def draft_looks_ahead(vllm_config: Any) -> bool:
-    """Returns whether vLLM shortens every cache hit by one block.
+    """Returns whether vLLM drops the last block of every cache hit.
 
-    vLLM before 0.35 does this for EAGLE, whose KV depends on the next token. The connector must do
-    the same, so that its hits end where vLLM keeps Mamba states and sliding windows.
+    Releases before 0.35 do this with EAGLE, whose KV depends on the next token. The connector must
+    drop that block too. Otherwise its hits would not line up with vLLM's cached Mamba states and
+    sliding windows.
     """
     speculation = vllm_config.speculative_config
     return speculation is not None and not _since(35) and bool(speculation.use_eagle_block_drop())
@@ -295,7 +303,7 @@ def is_causal(vllm_config: Any, kv_cache_config: Any) -> bool:
         specs = (layer.spec for layer in layers_of(kv_cache_config))
         return not any(spec.non_causal for spec in specs if isinstance(spec, full))
     prefix_lm = _name("vllm.model_executor.layers.attention", "PrefillPrefixLMAttention")
-    # Only a worker has the model's layers. In a separate scheduler process, `built` is empty.
+    # `built` lists the model's layers. It is empty in a process that runs only the scheduler.
     built = vllm_config.compilation_config.static_forward_context.values()
     return model.architecture not in _NON_CAUSAL and not any(
         isinstance(layer, prefix_lm) for layer in built
@@ -390,19 +398,16 @@ def is_skipped(group: Any) -> bool:
 
 
 def is_draft_window(group: Any) -> bool:
-    """Returns whether the KV cache group holds the sliding-window layers of a DFlash draft model.
-
-    Those layers attend only to the last tokens of a request.
-    """
+    """Returns whether this KV cache group is the sliding window of a DFlash draft model."""
     return serves_any_kind() and issubclass(
         group.manager_cls, _name(_MANAGERS, "DFlashSlidingWindowManager")
     )
 
 
 def named_layers(group: Any) -> dict[str, Layer]:
-    """Maps the name of each layer in a vLLM KV cache group to the layer's KV format.
+    """Returns {layer name: KV format} for one of vLLM's KV cache groups.
 
-    Only the layers of this process are included. Returns {} if kvstore does not store the group.
+    The dict covers only the layers in this process. It is empty if kvstore skips the group.
     """
     if is_skipped(group):
         return {}
@@ -430,7 +435,7 @@ def cache_bytes(vllm_config: Any, kv_cache_config: Any) -> int:
     if _since(36):
         page_bytes = sum(stage.bytes_per_block for stage in kv_cache_config.pipeline_stages)
         return int(page_bytes * kv_cache_config.num_blocks * parallel.tensor_parallel_size)
-    # vLLM before 0.36 reports only the first pipeline stage's size. Assume all stages are equal.
+    # Before vLLM 0.36, only stage 0's cache size is known. Assume that every stage has that size.
     of_first = max((tensor.size for tensor in kv_cache_config.kv_cache_tensors), default=0)
     return int(of_first * parallel.pipeline_parallel_size * parallel.tensor_parallel_size)
 
@@ -458,9 +463,9 @@ def context_facts(vllm_config: Any) -> list[object]:
 
 
 def returns_routed_experts(vllm_config: Any) -> bool:
-    """Returns whether vLLM is set to report which MoE experts each token was routed to.
+    """Returns whether vLLM is configured to report the MoE experts chosen for each token.
 
-    In that mode, a hit must end at a block boundary, or vLLM discards it (in `cap_external_hit`).
+    If so, vLLM's `cap_external_hit` accepts only cache hits that end at a block boundary.
     """
     return bool(getattr(getattr(vllm_config, "aux_output_config", None), "enabled", False))
 
@@ -474,7 +479,10 @@ def is_same_on_all_ranks(spec: Any) -> bool:
 
 
 def head_replicas() -> dict[tuple[str, int], int]:
-    """Returns how many TP ranks share each KV head, keyed by (attention module name, head size)."""
+    """Returns the number of TP ranks that hold a copy of each KV head.
+
+    The result has one entry per attention module, with the key (module name, head size).
+    """
     # A connector has no reference to the model, so find its modules through the garbage collector.
     module = _name("torch.nn", "Module")
     # Unfreeze vLLM's objects, because `gc.get_objects` does not list frozen ones.
@@ -510,7 +518,7 @@ def pages_of(layer: Any, num_pages: int) -> Any:
 
 
 def cpu_attention_isa(spec: Any, cache_dtype: str) -> str:
-    """Returns the instruction set for which vLLM's CPU backend packs the pages."""
+    """Returns the CPU instruction set that vLLM uses for attention. It affects the page layout."""
     isa_of = importlib.import_module("vllm.v1.attention.backends.cpu_attn")._get_attn_isa
     return str(isa_of(spec.dtype, spec.block_size, spec.head_size, cache_dtype))
 
@@ -539,17 +547,18 @@ def hit_tokens(kv_cache_config: Any) -> int | None:
     """Returns the granularity of cache hits in tokens, or None if hits must be whole blocks."""
     groups = kv_cache_config.kv_cache_groups
     if not _since(36) or any(group.prefix_replay_tokens for group in groups):
-        # Some models recompute the last tokens of every cache hit. Their hits must be whole blocks.
+        # A model that recomputes the last tokens of a cache hit can reuse only whole blocks.
         return None
     tokens: int | None = kv_cache_config.cache_hit_alignment_tokens
     return tokens
 
 
 def retention(kv_cache_config: Any, request: Any, lookahead: int) -> tuple[int | None, list[int]]:
-    """Returns (interval, positions), which say where vLLM caches sliding windows in a prompt.
+    """Returns the places in a prompt where vLLM caches the KV of sliding-window layers.
 
-    For example, (1024, [300]) means every 1024 tokens and also at token 300. An interval of None
-    means everywhere, and 0 means only at `positions`.
+    The result is (interval, extra positions). For example, (1024, [300]) means every 1024 tokens,
+    plus token 300. The interval is None if vLLM caches everything, and 0 if it caches only at the
+    extra positions.
     """
     ends = _name("vllm.v1.core.kv_cache_coordinator", "replay_boundaries")
     boundaries = [*ends(request.num_prompt_tokens, lookahead), request.shared_prefix_boundary]
@@ -557,7 +566,10 @@ def retention(kv_cache_config: Any, request: Any, lookahead: int) -> tuple[int |
 
 
 def mark_fork(request: Any, tokens: int) -> None:
-    """Makes vLLM keep the recurrent states and sliding windows at the end of a shared prefix."""
+    """Tells vLLM where the request's shared prefix ends.
+
+    vLLM then caches the Mamba states and sliding windows at that position.
+    """
     if _since(36):
         request.shared_prefix_boundary = max(request.shared_prefix_boundary, tokens)
 
@@ -588,8 +600,8 @@ def cached_tokens(block_pool: Any, page: int) -> int | None:
 
 
 def pool_is_empty(block_pool: Any) -> bool:
-    """Returns whether vLLM's prefix cache is empty and no request holds a page."""
-    # One page is subtracted because vLLM's null page is never free.
+    """Returns whether all of vLLM's pages are free and its prefix cache is empty."""
+    # Subtract 1 for vLLM's reserved null block, which is never free.
     unused = block_pool.get_num_free_blocks() == block_pool.num_gpu_blocks - 1
     return bool(unused and not len(block_pool.cached_block_hash_to_block))
 
@@ -612,7 +624,7 @@ def hit_sources() -> Any:
 def access_in_process() -> Any:
     """Returns `KVCacheAccess.IN_PROCESS`, which works with any kind of KV allocation.
 
-    vLLM releases before 0.34 lack this enum, but never ask for it.
+    The enum was added in vLLM 0.34. This function is never called on older releases.
     """
     return _name("vllm.config.kv_transfer", "KVCacheAccess").IN_PROCESS
 
@@ -679,7 +691,7 @@ def event_extra_keys(extra: Any) -> Any:
 def lora_manager(worker_wrapper: Any) -> Any:
     """Returns the model runner's LoRA manager, or None if it has none.
 
-    Without a manager, adapters cannot be hashed, so requests that use them are not cached.
+    kvstore needs the manager to hash adapters. Without it, LoRA requests are not cached.
     """
     return getattr(worker_wrapper.worker.model_runner, "lora_manager", None)
 
@@ -698,9 +710,9 @@ def read_adapter(manager: Any, lora_request: Any) -> Any:
 
 
 def comes_from_files(lora_request: Any) -> bool:
-    """Returns whether the LoRA adapter is loaded from the files at its path.
+    """Returns whether the LoRA adapter is loaded from files.
 
-    A trainer's subclass of `LoRARequest` carries its own tensors instead.
+    A training framework may instead pass the tensors in a subclass of `LoRARequest`.
     """
     return type(lora_request) is _name("vllm.lora.request", "LoRARequest")
 
@@ -753,7 +765,7 @@ class Offloading:
 
 
 def offloading_of(connector: Any, tier: Any) -> Offloading:
-    """Collects what the tier needs from `connector`, which must be the scheduler-side one."""
+    """Collects the objects that `KvstoreTier` needs from the scheduler's `OffloadingConnector`."""
     return Offloading(
         connector._vllm_config,
         connector._kv_cache_config,

@@ -36,8 +36,8 @@ _MEDIA_SETTINGS: Final = (
 def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     """Returns a fingerprint of the weights and of the settings that affect the KV.
 
-    If the user names the weights (`named`), the name is hashed instead of the files. `draft_name`
-    likewise replaces the draft model's paths.
+    Normally a model is identified by its files. The user can supply a name to hash instead: `named`
+    for the main model, and `draft_name` for the draft model.
 
     Call this only in the scheduler, because workers modify their configuration.
     """
@@ -93,9 +93,9 @@ def cache_dtype(vllm_config: Any) -> str:
 
 
 def with_variables(weights: Identity, of_workers: Iterable[str] = ()) -> Identity:
-    """Extends the fingerprint `weights` with the environment variables that affect the KV.
+    """Extends a model fingerprint with the environment variables that affect the KV.
 
-    The variables come from this process and from the workers (`of_workers`).
+    Both this process's variables and the workers' variables are included.
     """
     if not (variables := _logged(sorted({*separating_variables(), *of_workers}))):
         return weights
@@ -105,7 +105,7 @@ def with_variables(weights: Identity, of_workers: Iterable[str] = ()) -> Identit
 
 def _logged(settings: list[str]) -> list[str]:
     if settings:
-        # Only the names are logged, because a value may be a secret.
+        # Log the settings without their values, which may be secret.
         names = ", ".join(setting.partition("=")[0] for setting in settings)
         _log.info("only engines with the same %s share this one's blocks", names)
     return settings
@@ -129,13 +129,14 @@ def _without_paths(fields: Any) -> Any:
 
 
 def _config_text(model: Any, *, nested_paths: bool = True) -> str:
-    """Returns the model's configuration as JSON, without its path and transformers version.
+    """Returns the model's configuration as JSON, leaving out its path and transformers version.
 
-    With `nested_paths=False`, both are also removed from nested configurations, such as EAGLE's.
+    A configuration can contain other configurations, as EAGLE's does. Pass `nested_paths=False` to
+    strip those in the same way.
     """
     fields = model.hf_config.to_dict()
     text_fields = fields.get("text_config") or fields
-    # Llama 4 sets this field only in the workers, so the scheduler must compute it for the hash.
+    # For Llama 4, vLLM sets "attn_temperature_tuning" only in the workers. Repeat that logic here.
     if "attn_temperature_tuning" in text_fields:
         given = model.try_get_generation_config() | model.override_generation_config
         tuning = given.get("attn_temperature_tuning", model.max_model_len > 32768)
@@ -156,7 +157,7 @@ def _folder(model: Any, load: Any) -> Path:
             return Path(in_modelscope(model.model, **where))
         from huggingface_hub import snapshot_download
 
-        # vLLM downloads only some of a model's files, so tell huggingface_hub not to require any.
+        # vLLM may not have downloaded every file. Ignoring "*" makes a partial folder acceptable.
         return Path(snapshot_download(model.model, ignore_patterns="*", **where))
     except Exception as error:  # Each model hub raises its own exception types.
         raise InvalidArgument(
@@ -208,7 +209,7 @@ def extra_keys(request: Any, blocks: range, size: int) -> list[tuple[Any, ...] |
 
 
 class RequestKeys:
-    """Computes the request-specific inputs of block keys, such as the LoRA digest and media."""
+    """Computes the extra inputs to block keys, such as hashes of LoRA adapters and images."""
 
     def __init__(self, vllm_config: Any) -> None:
         self._media_counted = media_are_counted(vllm_config)
@@ -218,8 +219,8 @@ class RequestKeys:
 
     def end(self, request: Any) -> int | None:
         """Returns the position of the first media item that is unsafe to cache, or None."""
-        # An image cannot be cached safely unless vLLM hashes its content.
-        # Caching is unsafe with encoder LoRA, as vLLM may reuse an old adapter's encoder outputs.
+        # An image is safe to cache only if vLLM identifies it by a hash of its content.
+        # If LoRA applies to the image encoder, vLLM may reuse stale outputs, so caching is unsafe.
         uncovered = self._media_counted or (self._lora_changes_media and request.lora_request)
         if uncovered and request.mm_features:
             return int(min(feature.mm_position.offset for feature in request.mm_features))
@@ -228,9 +229,10 @@ class RequestKeys:
     def extra(
         self, request: Any, blocks: range, size: int, adapter: bytes
     ) -> list[bytes | None] | None:
-        """Returns each block's extra hash input, such as the cache salt, or None if there is none.
+        """Returns the extra bytes to hash into each block's key, such as the cache salt.
 
-        `size` is the number of tokens per block. `adapter` is the LoRA adapter's digest.
+        Returns None if the keys depend only on the tokens. `size` is the number of tokens per
+        block, and `adapter` is the LoRA adapter's digest.
         """
         named = extra_keys(request, blocks, size)
         if not named:

@@ -24,7 +24,7 @@ class StepLayers:
     """
 
     def __init__(self) -> None:
-        # If vLLM fails to wait for a layer's load, this becomes False and layer-wise loading stops.
+        # `hooked` is True while vLLM calls `wait_for` on every layer, as layer-wise loads require.
         self.hooked = True
         # `_places` maps a layer name to its KV group and its index within that group.
         self._places: dict[str, tuple[int, int]] = {}
@@ -33,7 +33,7 @@ class StepLayers:
         self._saves: dict[int, list[tuple[int, kvstore.LayerSave]]] = {}
 
     def name(self, groups: Mapping[int, Sequence[str]]) -> None:
-        """Registers each group's layer names, in the order in which a block stores the layers."""
+        """Registers the layer names of each KV cache group. The names must be in storage order."""
         self._places = {
             name: (group, layer)
             for group, names in groups.items()

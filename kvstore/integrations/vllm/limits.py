@@ -27,7 +27,7 @@ class Limits:
     invalid: tuple[str, ...] = ()
 
     def load_end(self, computed: int, end: int) -> int:
-        """Returns the token position `end`, capped at `computed + max_load_tokens`."""
+        """Returns the token position at which a load must stop to respect `max_load_tokens`."""
         return min(end, computed + self.given.get(LOAD, end))
 
     def save_end(self, end: int) -> int:
@@ -36,10 +36,10 @@ class Limits:
 
 
 def read_limits(params: object) -> Limits:
-    """Parses a request's limits on loading and saving tokens.
+    """Parses a request's limits on how many tokens to load and save.
 
-    The scheduler cannot reject a request, so a malformed or misspelled limit is treated as 0. That
-    way, a typo never causes a private prompt to be stored.
+    A limit may be malformed or misspelled, but it is too late to reject the request. Such a limit
+    is treated as 0, so that a typo does not cause a private prompt to be stored.
     """
     if not isinstance(params, dict):
         return Limits()

@@ -78,18 +78,18 @@ class Link:
         self._answers = True
         self._described: kvstore.Store | None = None
         self.store: kvstore.Store | None = None
-        # `groups` lists the model's KV groups, each with the index of its vLLM block table.
+        # `groups` has one (vLLM block table index, group) pair for each KV cache group.
         self.groups: list[tuple[int, kvstore.KVGroup]] = []
         # These store clients look up KV that was saved with other pipeline-parallel layouts.
         self.others: list[kvstore.Store] = []
-        # This object looks up KV across the pipeline layouts in the "pipeline_splits" option.
+        # `splits` finds cached prefixes across engines with different pipeline-parallel layouts.
         self.splits: Splits | None = None
 
     def _private_memory(self, kv_cache_config: Any) -> StoreOptions | None:
         memory = self._options.private
         if memory is None or not self._options.sizes_private:
             return memory
-        # Keep the node small, because vLLM's sleep mode needs the host memory for the weights.
+        # Sleep mode moves the weights into host memory, so keep the store's DRAM pool small.
         if self._config.model_config.enable_sleep_mode:
             return replace(memory, dram=PRIVATE_BYTES_MIN)
         share = self._config.cache_config.gpu_memory_utilization or 1
@@ -103,7 +103,7 @@ class Link:
         return self.store is not None and self._setup is None
 
     def on_report(self, workers: list[WorkerGroups]) -> None:
-        """Records the workers' KV groups, and opens the store once all workers have reported.
+        """Records how each worker lays out its KV. Opens the store once all workers have reported.
 
         Raises InvalidArgument or NodeRefused.
         """
@@ -162,8 +162,7 @@ class Link:
     ) -> dict[tuple[int, ...], tuple[kvstore.GroupSpec, list[HeldGroup]]]:
         """Works out how engines with other pipeline-parallel layouts store this model's KV.
 
-        The user lists those layouts in the "pipeline_splits" option. For each one, the result holds
-        the `GroupSpec` and the KV groups that such an engine uses.
+        The layouts come from the "pipeline_splits" option. Returns {layout: (spec, KV groups)}.
         """
         others, known = {}, {spec.namespace_id}
         for split in self._options.pipeline_splits:
@@ -193,9 +192,9 @@ class Link:
         return setup
 
     def _capacities(self, spec: kvstore.BlockSpec) -> Capacities:
-        """Returns the capacities of the store and of the engine's own cache.
+        """Estimates the capacities of the store and of the engine's own cache.
 
-        The estimate ignores Mamba snapshots, because their number depends on the workload.
+        Mamba snapshots are left out, because their number depends on the workload.
         """
         keys, of_tables = GroupKeys(spec), Counter[int]()
         of_attention = of_all = 0.0
@@ -207,7 +206,7 @@ class Link:
             of_all += block_bytes / group.block_tokens
             if group.kind != "state":
                 of_attention += block_bytes / group.block_tokens
-        # Ignore Mamba states. Every rank saves its own, which would inflate the page size estimate.
+        # Estimate the page size from attention layers. Per-rank Mamba states would inflate it.
         tables = {table for table, group in self.groups if group.kind != "state"} or of_tables
         # A vLLM page must be big enough for the largest block of any KV group.
         page_bytes = max(of_tables[table] for table in tables)
@@ -216,7 +215,7 @@ class Link:
     def _warn_of_sizes(self, capacities: Capacities) -> None:
         if small := capacities.warning(private=self._node is not None):
             _log.warning("%s", small)
-        # Test the data-parallel index, because vLLM hides the data-parallel size for dense models.
+        # A nonzero DP index implies several replicas. vLLM hides the DP size for dense models.
         if self._node is not None and self._config.parallel_config.data_parallel_index:
             _log.warning(
                 "each data-parallel replica has a private node, so none hits what another has "
@@ -305,7 +304,7 @@ class Link:
                 store.drain()  # Discard the results of abandoned lookups.
         elif (steps := self._steps_waited + 1) < _DESCRIBE_STEPS_MAX:
             self._steps_waited = steps
-        else:  # Some workers have never replied. Fail, or every request would wait forever.
+        else:  # Some workers never replied. Raise an error, so that requests do not wait forever.
             raise KvstoreError(
                 f"of {self.num_workers} workers only (stage, rank) {sorted(self._workers)} have "
                 "described their KV; this executor does not pass their reports on, so use "
@@ -318,11 +317,11 @@ class Link:
                 _log.warning("the private node has ended, and is started again")
                 try:
                     self._node.restart()
-                except (KvstoreError, OSError) as error:  # The restart is retried in a minute.
+                except (KvstoreError, OSError) as error:  # Try again in a minute.
                     _log.warning("%s", error)
 
     def close(self) -> None:
-        """Closes all stores and stops the private node."""
+        """Closes all store connections. If the engine started its own node, stops that node."""
         if self.store is not None:
             for store in (self.store, *self.others):
                 store.close()
@@ -339,5 +338,5 @@ def _machine() -> str:
     """
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:  # Without a boot id, the user must name the local node in the "node" option.
+    except OSError:  # The local node cannot be detected, so the user must set the "node" option.
         return ""

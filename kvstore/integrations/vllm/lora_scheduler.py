@@ -28,7 +28,7 @@ class Adapter:
     lora_id: int
     name: LoraName
     # `digest` is the hash of the adapter's weights, or None until all workers have reported it.
-    # If the adapter changes or cannot be hashed, `digest` is b"" and the request skips the store.
+    # `digest` is empty if the adapter changed or hashing failed. The request then skips the store.
     digest: bytes | None = None
     read_only: bool = False
     # `answers` maps each worker's (stage, rank) to the digest that it reported.
@@ -43,9 +43,9 @@ class SchedulerAdapters:
         self._tickets = itertools.count(1)
         self._adapters: dict[int, Adapter] = {}
         self._plan = LoraPlan()
-        # vLLM's own prefix cache may hold KV that was computed with these adapters.
+        # `_in_cache` names the LoRA adapters that may have KV in vLLM's own prefix cache.
         self._in_cache: set[LoraName] = set()
-        # `_mixed` names the LoRA adapters whose weights changed after vLLM had cached KV for them.
+        # `_mixed` names the LoRA adapters that have changed, and may have stale KV in vLLM's cache.
         self._mixed: set[LoraName] = set()
 
     def begin(self, lora_request: Any) -> Adapter:
@@ -60,11 +60,11 @@ class SchedulerAdapters:
         self._plan.ended.append(adapter.ticket)
 
     def loads(self, adapter: Adapter) -> None:
-        """Records that KV for this adapter is being loaded from the store into vLLM's cache."""
+        """Records that a load from the store will put this adapter's KV into vLLM's cache."""
         self._in_cache.add(adapter.name)
 
     def computes(self, adapter: Adapter) -> None:
-        """Records that the step being scheduled computes KV with this adapter."""
+        """Records that the upcoming engine step uses this LoRA adapter."""
         self._in_cache.add(adapter.name)
         self._plan.used.add((adapter.lora_id, adapter.name))
 
@@ -107,9 +107,12 @@ class SchedulerAdapters:
 
 
 def _joined(answers: dict[tuple[int, int], bytes]) -> bytes:
-    """Combines the workers' LoRA digests into one. They can differ under expert parallelism."""
+    """Combines the workers' LoRA digests into one.
+
+    With expert parallelism, each worker may report a different digest.
+    """
     digests = [digest for _, digest in sorted(answers.items())]
     if not all(digests):
         return b""
-    # If all workers agree, use their digest. Engines with different worker counts then share KV.
+    # Identical digests count as one, so that engines with different worker counts can share KV.
     return digests[0] if len(set(digests)) == 1 else hashlib.sha256(b"".join(digests)).digest()

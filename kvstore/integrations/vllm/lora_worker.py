@@ -36,7 +36,7 @@ from kvstore.integrations.vllm.plan import LoraName, LoraPlan, LoraReport, Move,
 
 _log = init_logger("vllm.kvstore")
 _FOLDERS_MAX: Final = 4096
-# Two quick writes can leave the same mtime, so trust an mtime only once it has been stable for 2 s.
+# Two quick writes can give a file the same mtime. An mtime is trusted after 2 s without change.
 _SETTLED_NS: Final = 2_000_000_000
 # These fields of vLLM's LoRAConfig determine which parts of the model an adapter changes.
 _SETTINGS: Final = (
@@ -49,10 +49,10 @@ _SETTINGS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """The hash of a LoRA adapter that was read into memory. `digest` is b"" if it is unknown."""
+    """Identifies the version of a LoRA adapter that was loaded. The digest is empty if unknown."""
 
     digest: bytes = b""
-    # Each adapter load gets a sequence number. It is 0 if vLLM has not loaded the adapter yet.
+    # vLLM's adapter loads are numbered from 1. An adapter that was only hashed has the number 0.
     number: int = 0
 
 
@@ -63,7 +63,7 @@ class _Folder:
     # `files` holds the adapter files' sizes and timestamps, or None if the files are not local.
     files: object
     since_ns: int  # `since_ns` is when the files were first seen with these sizes and timestamps.
-    settled: bool  # If true, the files had been unchanged for `_SETTLED_NS` before the load.
+    settled: bool  # If true, the files' timestamps were stable for long enough to be trusted.
     checksum: bytes
     digest: bytes
 
@@ -80,7 +80,7 @@ class Digests:
         files, began_ns = _files_of(request), time.monotonic_ns()
         adapter = plain(manager, request)
         pieces = list(_pieces_of(adapter, manager.lora_config))
-        # vLLM may reload an adapter in every step. If a fast checksum matches, reuse the SHA-256.
+        # vLLM may reload an adapter in every step. A fast checksum avoids repeating the SHA-256.
         checksum = _hash(xxhash.xxh3_128(), pieces)
         known = self._folders.pop(request.lora_path, None)
         same = known is not None and known.checksum == checksum
@@ -153,7 +153,7 @@ class _Seen:
     """The current version of one LoRA adapter, and the requests that use it."""
 
     load: Load
-    # `tickets` maps each request to the adapter's `Load.number` at the time of hashing.
+    # `tickets` records which load of the adapter was hashed for each request.
     tickets: dict[int, int] = field(default_factory=dict)
 
 
@@ -168,7 +168,7 @@ class WorkerAdapters:
         self._seen: dict[LoraName, _Seen] = {}
         # `_unanswered` holds the requests whose LoRA adapter has not been hashed yet.
         self._unanswered: dict[int, Any] = {}
-        # `_answered` holds the requests whose LoRA adapter still matches its reported hash.
+        # `_answered` holds the requests whose LoRA adapter was hashed and has not changed since.
         self._answered: dict[int, Any] = {}
         self._unchecked: set[tuple[int, LoraName]] = set()
         self._report = LoraReport()
@@ -205,7 +205,7 @@ class WorkerAdapters:
         self._report.digests.append(
             (ticket, (stages.rank_in_group, get_tp_group().rank_in_group), load.digest)
         )
-        # The pipeline stages could still load different versions of the adapter, so do not save KV.
+        # Each pipeline stage will load the adapter later and may get another version. Forbid saves.
         if stages.world_size > 1 and not load.number:
             self._report.read_only.append(ticket)
 
@@ -213,9 +213,9 @@ class WorkerAdapters:
         return None if self.manager is None else internals.resident_adapter(self.manager, lora_id)
 
     def _without_reading(self, request: Any) -> Load | None:
-        """Returns the digest of the request's LoRA adapter, wrapped in a `Load` object.
+        """Returns the digest of the request's LoRA adapter if it is already known.
 
-        Returns None if the digest cannot be known without reading the adapter's files.
+        Returns None if the adapter's files must be read first.
         """
         if not request.load_inplace and (adapter := self._resident(request.lora_int_id)):
             return _load_of(adapter)
@@ -258,7 +258,7 @@ class WorkerAdapters:
         seen = self._seen.setdefault(name, _Seen(load))
         if load.digest != seen.load.digest:
             self._report.changed.append(name)
-            # Even a waiting request could hit KV from the wrong adapter version in vLLM's cache.
+            # Invalidate all of the adapter's requests. Even queued ones could hit stale KV in vLLM.
             self._report.outdated.extend(seen.tickets)
             for ticket in seen.tickets:
                 del self._answered[ticket]
@@ -285,7 +285,7 @@ class WorkerAdapters:
         if ticket not in self._answered:
             return False
         seen = self._seen[lora_name(self._answered[ticket])]
-        # After an adapter is reloaded, pipeline stages may hold different versions, so stop saving.
+        # If the adapter was reloaded, pipeline stages may disagree on it, so saving is unsafe.
         return get_pp_group().world_size == 1 or seen.tickets[ticket] == seen.load.number
 
     def take_report(self) -> LoraReport:

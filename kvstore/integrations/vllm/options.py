@@ -60,7 +60,8 @@ TIER_NAMES: Final = (*CONNECTION_NAMES, *_OF_TIER)
 class Options:
     """The connector's options, which docs/vllm.md describes.
 
-    Either `connection` has an address, or `private` holds the options of a private node.
+    If the user gives no store address, the engine starts its own node. The `private` field then
+    holds that node's options.
     """
 
     connection: Connection
@@ -77,7 +78,7 @@ class Options:
     kv_events: str = "host"
     # Each entry is a pipeline-parallel layout, given as the number of layers in each stage.
     pipeline_splits: tuple[tuple[int, ...], ...] = ()
-    # If true, the user did not set "dram", so the engine's private node is sized automatically.
+    # If true, the DRAM size of the engine's own node is chosen automatically.
     sizes_private: bool = False
 
     def connect(self, address: str, spec: kvstore.BlockSpec) -> kvstore.Store:
@@ -98,7 +99,7 @@ class TierOptions:
 
 
 def read_tier_options(given: dict[str, Any]) -> TierOptions:
-    """Parses the tier's entry in `secondary_tiers`. Raises InvalidArgument for a bad option."""
+    """Parses the options of `KvstoreTier`. Raises InvalidArgument for a bad option."""
     options = AdapterOptions(given, "KvstoreTier's entry in secondary_tiers", _OF_TIER)
     if (locality := given.get("locality")) not in (None, "LOCAL", "REMOTE"):
         raise InvalidArgument(f'KvstoreTier\'s locality is {locality!r}; pass "LOCAL" or "REMOTE"')
@@ -170,7 +171,7 @@ def _own_node(node: str) -> str:
 def _can_move_layers(vllm_config: Any) -> bool:
     if vllm_config.speculative_config is not None:
         raise InvalidArgument('"layerwise" does not work with speculative decoding; leave it out')
-    # With microbatches, a layer would be saved before all of its KV had been computed.
+    # Microbatching computes a layer in parts, so a layer-wise save would store incomplete KV.
     if vllm_config.parallel_config.use_ubatching:
         raise InvalidArgument('"layerwise" does not work with microbatches; leave it out')
     return True

@@ -15,7 +15,7 @@ from kvstore.integrations.connection import Connection
 from kvstore.notices import follow_notices
 from kvstore.paged.cache import describe_pages, layer_views
 
-# Startup waits at most this long to page-lock the pool. The rest is locked in the background.
+# Startup waits at most this long for memory pinning, which then continues in the background.
 _START_S: Final = 30.0
 _POLL_S: Final = 0.02
 
@@ -23,10 +23,10 @@ _POLL_S: Final = 0.02
 def pin_at_start(
     connection: Connection, form: kvstore.BlockSpec, layers: list[Any]
 ) -> kvstore.Store | None:
-    """Page-locks the local node's memory pool for GPU transfers.
+    """Page-locks the local node's memory for GPU transfers.
 
-    Returns the client that has mapped the pool. Keep that client open, so that the pool stays
-    page-locked. If the KV cache is not on a GPU, does nothing and returns None.
+    Returns a store client. The memory stays locked for as long as that client is open. Returns None
+    if the KV cache is not on a GPU.
     """
     pages = describe_pages(form, layer_views(form, layers))
     if not pages.on_gpu:

@@ -27,7 +27,7 @@ def lora_name(lora_request: Any) -> LoraName:
 class LoraPlan:
     """The LoRA part of a step's connector metadata.
 
-    Each request with an adapter is identified by a ticket, which is a number starting at 1.
+    Requests that use LoRA are numbered from 1. A request's number is called its ticket.
     """
 
     # The workers must hash these LoRA adapters. There is one entry for each new request.
@@ -39,16 +39,14 @@ class LoraPlan:
 
 @dataclass(frozen=True, slots=True)
 class LoraReport:
-    """The LoRA part of the workers' report to the scheduler.
+    """The LoRA part of the workers' report to the scheduler."""
 
-    Each entry of `digests` is (request number, (pipeline stage, TP rank), adapter digest).
-    """
-
+    # Each entry is (request number, (pipeline stage, TP rank), adapter digest).
     digests: list[tuple[int, tuple[int, int], bytes]] = field(default_factory=list)
     # `outdated` lists the requests whose LoRA adapter has changed since it was hashed.
     outdated: list[int] = field(default_factory=list)
     changed: list[LoraName] = field(default_factory=list)
-    # These requests must not save KV, because their adapter may differ between pipeline stages.
+    # These requests must not save KV, as pipeline stages may load different adapter versions.
     read_only: list[int] = field(default_factory=list)
 
     def __bool__(self) -> bool:
@@ -69,7 +67,8 @@ class Setup:
 
     address: str
     spec: kvstore.GroupSpec
-    first_groups: list[int]  # The KV groups of pipeline stage i start at index `first_groups[i]`.
+    # `first_groups[i]` is the index of the first KV cache group that belongs to pipeline stage i.
+    first_groups: list[int]
     # `other_splits` lists the pipeline-parallel layouts of other engines whose KV can be loaded.
     other_splits: list[tuple[kvstore.GroupSpec, list[HeldGroup]]] = field(default_factory=list)
 
@@ -81,10 +80,10 @@ class Move:
     request: str
     keys: kvstore.Keys
     spans: list[kvstore.Span]
-    node: str = ""  # A save prefers the store node at this address.
-    # Each request that uses LoRA gets a number, its `lora_ticket`. Other requests have 0.
+    node: str = ""  # `node` is the address of the preferred node for saving the blocks.
+    # `lora_ticket` identifies the request in LoRA messages. It is 0 for a request without LoRA.
     lora_ticket: int = 0
-    # `others` loads the blocks that were saved with a different pipeline-parallel layout.
+    # These extra loads fetch blocks that were saved with a different pipeline-parallel layout.
     others: Sequence[SplitLoad] = ()
     tokens: int = 0  # The transfer ends at token position `tokens`, which may be inside a block.
 
@@ -101,27 +100,27 @@ class Move:
 class Plan(KVConnectorMetadata):
     """The step's connector metadata, which lists what the workers must load and save."""
 
-    describe: bool = False  # If true, the workers must report their KV groups to the scheduler.
+    describe: bool = False  # If true, each worker must describe its KV layout to the scheduler.
     setup: Setup | None = None
     # If true, the engine has nothing to compute, so the worker may wait briefly for a load.
     idle: bool = False
-    # These pages are about to be overwritten, so transfers that use them must finish first.
+    # `fresh` lists the pages that this step overwrites. Earlier transfers on them must end first.
     fresh: list[int] = field(default_factory=list)
     loads: list[Move] = field(default_factory=list)
-    # Each save is keyed by a sequence number, under which the workers report its result.
+    # The dict key is a sequence number. Workers use it to report which save has finished.
     saves: dict[int, Move] = field(default_factory=dict)
     lora: LoraPlan | None = None  # This field is None if the engine has LoRA disabled.
-    # If true, this is a prefill engine, so the store should keep its blocks for the decode engine.
+    # If true, this engine prefills for a decode engine, so the store should keep the saved blocks.
     hands_over: bool = False
     computes: bool = False
     # `prepared` lists the pages that vLLM initialises in this step, for example by zeroing them.
-    # A second connector could write to any page. In that case `prepared` is None, meaning "all".
+    # `prepared` is None if the engine has other connectors, because they could write to any page.
     prepared: list[int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerGroups:
-    """Describes one worker's KV groups, and its environment variables that affect the KV."""
+    """Describes one worker's KV layout, and lists the environment variables that affect its KV."""
 
     stage: int
     rank: int
@@ -136,7 +135,7 @@ class Report(KVConnectorWorkerMetadata):
 
     workers: list[WorkerGroups]
     # When a save finishes, each worker reports a (sequence number, success) pair.
-    # A save that was skipped because its LoRA adapter changed reports None, not True or False.
+    # If a LoRA adapter changes, the worker skips the save and reports None as its result.
     saves: list[tuple[int, bool | None]]
     lora: LoraReport = field(default_factory=LoraReport)
 

@@ -21,10 +21,10 @@ from collections.abc import Collection
 
 
 class QueuedSteps:
-    """Tracks the engine steps in the GPU's queue, and the pages that they may still overwrite.
+    """Tracks which pages may still be overwritten by engine steps that are queued on the GPU.
 
-    A KV load into such a page must wait for those steps. `depth` is the maximum number of queued
-    steps. Pass 0 to make every load wait.
+    Before KV is loaded into such a page, those steps must finish. `depth` is the maximum number of
+    queued steps. As a special case, a depth of 0 treats every page as unsafe.
     """
 
     def __init__(self, depth: int) -> None:
@@ -34,7 +34,7 @@ class QueuedSteps:
 
     def add(self, prepared: Collection[int] | None, *, computes: bool) -> None:
         """Records a new engine step and the pages that it initialises."""
-        # A step with no tokens is merged with the next, because vLLM does not wait for its writes.
+        # vLLM does not wait for a step that has no tokens, so treat it as part of the next step.
         if self._last_computes:
             self._prepared.append(set())
         self._last_computes = computes
@@ -42,7 +42,7 @@ class QueuedSteps:
             self._prepared[-1] = None if prepared is None else known.union(prepared)
 
     def leave_alone(self, pages: Collection[int]) -> bool:
-        """Returns False if a step that is queued on the GPU may still overwrite any of `pages`."""
+        """Returns True if the steps queued on the GPU are certain not to write to `pages`."""
         return bool(self._prepared) and all(
             each is not None and each.isdisjoint(pages) for each in self._prepared
         )
