@@ -19,7 +19,8 @@ class ReplicaScan {
 
   uint64_t number() const { return number_; }
 
-  // Adds the next batch of the node's block list to `delta`, if the master has asked for it.
+  // The node sends its block list to the master in batches. If the master has asked for the next
+  // batch, this function adds it to `delta`.
   void add_next_batch(const wire::CopyInstructions& instructions, Nanos now,
                       wire::CopyDelta* delta) {
     if (number_ == 0 || instructions.scan != number_ || !instructions.wants_candidates) return;
@@ -29,8 +30,8 @@ class ReplicaScan {
                              delta->candidates.size() < wire::kCandidatesMax &&
                              (instructions.counts || bytes < kBatchBytes);) {
       wire::ReplicaCandidate& next = delta->candidates.emplace_back(candidates_[next_++]);
-      // The block's age was measured when the scan began, so bring it up to date. Pinned blocks
-      // keep an age of zero.
+      // Add the time that has passed since the scan measured this block's age. A pinned block
+      // always reports an age of zero.
       if (next.age > 0) next.age += now - began_;
       bytes += next.bytes;
     }

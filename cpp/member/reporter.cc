@@ -9,8 +9,8 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kBurstShare = 64;
-// Reports are kept small, because a master thread cannot answer prefix matches while it is applying
-// a report.
+// This limit keeps each report small. A large report would keep a master thread busy, and prefix
+// matches would have to wait.
 constexpr size_t kKeysInMessage = 16384;
 
 // Splits the lists of added and dropped blocks into messages of at most kKeysInMessage keys.
@@ -116,8 +116,8 @@ std::string Reporter::on_joined(const wire::Joined& joined, Nanos now) {
 Nanos Reporter::on_lost(const std::string& error, Nanos now) {
   if (std::exchange(connection_, {}).number != 0) {
     node_.report_rounds().lose(index_);
-    // Wake the puts that are waiting for this master's acknowledgement, which will no longer
-    // arrive.
+    // Some puts may be waiting for an acknowledgement from the master that we just lost. Wake them
+    // up.
     agent_.options.on_reported();
     node_.blocks().change_log.resync(index_);
   }
@@ -170,13 +170,13 @@ Nanos Reporter::pause() const {
 void Reporter::begin_round(Nanos now) {
   Connection& sent = connection_;
   sent.round = node_.report_rounds().begin(index_);
-  // The master must learn of a new replica before it hears that the copy has finished. So collect
-  // the finished copies first, and the list of new blocks afterwards.
+  // The master must hear "this node has the block" before it hears "the copy has finished". To
+  // guarantee that order, call delta() before take_changes().
   if (!sent.resyncs) sent.delta = agent_.orders.delta(index_, now);
   const wire::CopyDelta& delta = sent.delta;
   std::vector<uint64_t> applied = take_durable_removals();
-  // A restarted node first restores its old blocks, and then reports them to the master. Its
-  // reports must say `restoring` until both steps are done.
+  // After a restart, keep sending the `restoring` flag until the node has reported all of its old
+  // blocks to the master.
   const bool restoring = node_.is_restoring(),
              was_restoring = std::exchange(was_restoring_, restoring);
   const wire::Restart restart{0, was_restoring || restoring,
@@ -208,8 +208,8 @@ void Reporter::begin_round(Nanos now) {
   sent.unsent.back().applied = std::move(applied);
 }
 
-// Returns the ids of the remove requests that have become durable, so that the node can acknowledge
-// them to the master.
+// Returns the ids of the removals that the node can now acknowledge to the master. A removal is
+// acknowledged only once it would survive a crash.
 std::vector<uint64_t> Reporter::take_durable_removals() {
   auto& waiting = connection_.unacknowledged;
   const auto durable = std::ranges::partition(
@@ -219,7 +219,8 @@ std::vector<uint64_t> Reporter::take_durable_removals() {
   return applied;
 }
 
-// Returns true if the master needs a report even though no block was added or removed.
+// Returns true if a report should be sent even when no blocks have changed, for example as a
+// heartbeat.
 bool Reporter::is_report_due(Nanos now) const {
   const wire::CopyDelta& delta = connection_.delta;
   const Nanos interval =
@@ -231,8 +232,8 @@ bool Reporter::is_report_due(Nanos now) const {
          has_uses || node_.stale_mark().is_pending();
 }
 
-// Nodes relay prompts from the standby masters to the leader, which uses them to plan evictions.
-// Returns the prompts to relay, or nothing if this master is a standby.
+// The leading master uses prompts to plan evictions, but some prompts reach only a standby. This
+// function returns those prompts for forwarding. It returns none on a connection to a standby.
 std::vector<wire::Prompt> Reporter::take_prompts() {
   std::vector<wire::Prompt> prompts;
   if (agent_.orders.follows(index_)) prompts = agent_.matches.take_prompts();
@@ -287,16 +288,16 @@ void Reporter::count(Nanos now) {
     counts_.disk_id = tier->ids().front();
     counts_.disk_on = tier->status().online;
   } else if (node_.keeps_pool()) {
-    // Old clients assume that only disks survive a restart. This node's DRAM pool survives too, so
-    // report it as an empty disk.
+    // This node keeps its DRAM across restarts, but old clients expect that only of disks. For
+    // their sake, pretend that the node has an empty disk.
     counts_.disk_id = node_.pool_id();
     counts_.disk_on = true;
   }
   counted_at_ = now;
 }
 
-// Returns true if the node must report its memory usage now, so that the master can enforce quotas.
-// A new pin or a burst of puts can make the report urgent.
+// The master needs this node's memory usage to enforce quotas. Returns true if the usage must be
+// reported right away, for example after a burst of puts.
 bool Reporter::usage_is_urgent() {
   const uint64_t wanted = node_.report_rounds().usage_requests();
   const uint64_t committed =

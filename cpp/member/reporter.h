@@ -33,14 +33,15 @@ class Reporter {
   // Returns why the master refused the node, or an empty string if the node has joined.
   std::string on_joined(const wire::Joined& joined, Nanos now);
 
-  // Returns the next report for the master, or nullopt if there is nothing left to send. After
-  // nullopt, the caller sleeps for pause(). A put may end that sleep early (node/report.h).
+  // Returns the next report for the master. If there is none, the caller should sleep until a put
+  // wakes it (node/report.h). pause() gives the maximum sleep time.
   std::optional<wire::Report> next_report(Nanos now);
   // Applies a reply. Returns false if the master does not know this node, which must then rejoin.
   bool on_reply(wire::Reported reply, Nanos now);
   Nanos pause() const;
 
-  // Handles a lost connection, and returns when to reconnect. An empty `error` is not logged.
+  // Handles a lost connection, and returns the time at which to reconnect. Pass an empty `error` to
+  // log nothing.
   Nanos on_lost(const std::string& error, Nanos now);
   // Returns the report to send at shutdown. Set `stays` if the node may come back with its blocks,
   // so that the master keeps it in the cluster as an offline node.
@@ -53,10 +54,10 @@ class Reporter {
     uint16_t version = 0;
     std::optional<uint64_t> round;
     std::deque<wire::Report> unsent;
-    // `resyncs` is true while the node has more of its full block list to resend.
+    // True while the node is resending its whole block list to the master.
     bool resyncs = false;
-    // `delta` holds replication updates for the master, such as finished copies. It is attached to
-    // the last report in `unsent`.
+    // `delta` tells the master how replication is going, for example which copies have finished. It
+    // is sent after the changes to the node's block list.
     wire::CopyDelta delta;
     Nanos asked_at = 0;
     uint64_t namespaces_reported = 0, versions_seen = 0;

@@ -30,8 +30,8 @@ bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
     if (!durable_.try_emplace(each.name, false).second) continue;
     const bool before_pins = node_.is_restoring();
     apply(each, now);
-    // A restarting node restores its old pins, which could undo an early unpin request. Save such a
-    // request, and replay it after the restore.
+    // If the node is still restoring its old pins, it could bring back a pin that we have just
+    // removed. In that case, save the unpin request and repeat it later.
     undurable_.push_back(
         before_pins && each.unpins ? each : wire::Missed{each.name, {}, false, false, {}});
   }
@@ -44,7 +44,7 @@ void Restoration::apply(const wire::Missed& missed, Nanos now) {
   const Namespace* const space = blocks.namespaces.find(missed.digest);
   if (space == nullptr) return;
   const RoomChange change(node_);
-  // Each removed block leaves a tombstone with a timestamp, so bring the clock up to date first.
+  // Update the clock, so that the removals below are recorded with the current time.
   blocks.clock.next(now);
   for (const BlockKey& key : missed.keys) {
     if (!missed.unpins) node_.warm_restart().note_removal(key, *space);
@@ -103,8 +103,9 @@ void Restoration::describe(wire::Join* join, Nanos now) const {
   const std::lock_guard lock(mutex_);
   if (membership_id_ == 0) return;
   for (DiskHistory& disk : join->disks) disk.membership_id = 0;
-  // A lagging master may not know this node yet, and the membership id would make it wipe the
-  // node's blocks. So omit the id if any master has recently confirmed the node's membership.
+  // Sending the id means "I was a member before". A master with no record of this node then wipes
+  // the node's blocks. After a short disconnection that master may just be lagging, so send the id
+  // only after a long one.
   if (now - registered_at_ > timing.master.absence) join->membership_id = membership_id_;
 }
 
@@ -112,8 +113,8 @@ uint64_t Restoration::stale_mark() {
   const uint64_t name = node_.stale_mark().name();
   if (name == 0) return 0;
   const std::lock_guard lock(mutex_);
-  // A master will reply with a request to wipe the disks. Record its id as already handled, so that
-  // the wipe happens only after a restart.
+  // The masters will send an order with this id to wipe the node's disks. That order is meant for
+  // the next restart, so make the current process ignore it.
   durable_.try_emplace(name, false);
   return name;
 }
@@ -157,8 +158,7 @@ Nanos Restoration::advance(Nanos now) {
   std::unique_lock lock(mutex_);
   if (mark_ends) undurable_.push_back({node_.stale_mark().end(), {}, false, false, {}});
   const std::vector<wire::Missed> applied = undurable_;
-  // Make sure that each saved unpin request is replayed only once. A second replay could remove
-  // newer pins.
+  // Replay each unpin request only once, because a later replay could remove a newer pin.
   for (wire::Missed& missed : undurable_) missed.unpins = false;
   lock.unlock();
   const Nanos next = has_mark ? now + timing.member.join_again : kNever;

@@ -25,8 +25,8 @@ class Restoration {
   // Applies the remove and unpin requests that the node missed while offline. Returns true if the
   // caller should now run advance(), which makes the changes durable.
   bool on_missed(std::span<const wire::Missed> missed, Nanos now);
-  // Handles a master's reply. `caught_up` means that the node has now received every clear and
-  // remove request that it missed. Returns true if the caller should run advance().
+  // Handles a master's reply, and returns true if the caller should run advance(). Set `caught_up`
+  // once the node has heard of all removals that happened while it was down.
   bool on_reply(bool caught_up, const Address& master, Nanos now);
   // Handles a master's confirmation that this node is durably registered. Call this before
   // on_reply(). Returns true if the caller should run advance().
@@ -34,15 +34,15 @@ class Restoration {
   // Adds the id of the node's last cluster to the join request, so that a master can tell a
   // returning node from a new one.
   void describe(wire::Join* join, Nanos now) const;
-  // If its SSD journal falls behind, the node asks the masters to mark its disks as stale
-  // (node/stale_mark.h). Returns the id of that request, or zero if there is none.
+  // A node may ask the masters to mark its disks as stale (node/stale_mark.h). This function
+  // returns the id of that request, or zero if there is none.
   uint64_t stale_mark();
-  // Starts serving the node's old blocks once a master allows it. It also makes removals durable,
-  // so it may wait for the SSD. Returns when to call it again.
+  // Runs the next steps of recovery after a restart, and returns the time at which to call it
+  // again. It may block while removals are written to the SSD.
   Nanos advance(Nanos now);
 
-  // Records that a master has rejected these disks as old snapshots. The node must then stop,
-  // because the disks could bring removed blocks back.
+  // Call this when a master finds that `disks` were restored from an old snapshot. They may contain
+  // deleted blocks, so the node must stop.
   void on_outdated(std::span<const uint64_t> disks);
   // Returns the disks that a master rejected because they were restored from an old snapshot. The
   // values are indices into Tier::ids().
@@ -59,7 +59,7 @@ class Restoration {
   const LogEvent log_;
   const Nanos pool_expires_;
   std::atomic<bool> caught_up_{false};
-  // The masters know all restored blocks once they have received report number `round_`.
+  // `round_` is the number of the first report to the masters after all blocks were restored.
   std::atomic<uint64_t> round_{0};
   std::atomic<bool> is_reported_;
   mutable std::mutex mutex_;  // mutex_ guards the fields below.

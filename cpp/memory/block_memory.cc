@@ -152,8 +152,8 @@ std::span<uint8_t> MemoryCursor::next(uint64_t bytes_max) {
   return {start, bytes};
 }
 
-// Returns the block's next bytes (at most `bytes_max`) as a strided 2-D array, and advances the
-// cursor. If the result has no rows, the caller must fall back to next().
+// Advances the cursor by up to `bytes_max` bytes, and returns those bytes as a strided 2-D array.
+// If that is not possible, the result has zero rows and the caller must use next().
 PieceMatrix MemoryCursor::next_matrix(uint64_t bytes_max) {
   PieceMatrix matrix{reinterpret_cast<uint8_t*>(piece_), piece_bytes_, 0, 0, 0, 0};
   if (runs_ == nullptr || used_ > 0 || bytes_max < piece_bytes_) return matrix;
@@ -225,12 +225,13 @@ struct Lattice {
   uint64_t piece_bytes = 0;
   // An array with negative strides extends below its base address. `shift` says how far, in bytes.
   uint64_t shift = 0;
-  // `nested` holds the dimensions whose rows do not interleave in memory, smallest stride first.
+  // `nested` holds the array's ordinary dimensions, in which each row ends before the next row
+  // begins. The smallest stride comes first.
   Dims nested;
-  // `nested_reach` is the number of bytes that the `nested` dimensions span, including gaps.
+  // Together, the dimensions in `nested` span `nested_reach` bytes, including gaps.
   uint64_t nested_reach = 0;
-  // `loose` holds the dimensions whose rows interleave in memory. Each of these rows must be
-  // checked for overlap separately.
+  // `loose` holds the array's irregular dimensions, in which a row begins before the previous row
+  // ends. The overlap check must handle such rows one by one.
   Dims loose;
   uint64_t lanes = 1;
   bool repeats = false;  // This flag is set if the strided array is known to overlap itself.
@@ -284,8 +285,8 @@ struct Lane {
 
   uint64_t piece_bytes() const { return lattice == nullptr ? end - base : lattice->piece_bytes; }
 
-  // Advances to the last memory range that begins at or before `address`. Returns where the
-  // following range begins, if there is one.
+  // Moves `start` forward as far as possible without passing `address`. It always lands on the
+  // beginning of a range. Returns the address of the following range, or nullopt if there is none.
   // REQUIRES: address >= start.
   std::optional<uintptr_t> skip_to(uintptr_t address);
 };
@@ -310,8 +311,8 @@ std::optional<uintptr_t> Lane::skip_to(uintptr_t address) {
 
 class LaneList {
  public:
-  // Adds the blocks to the overlap check. Returns false if their layout is too complex to check.
-  // Set `refuse_repeats` to also reject self-overlapping arrays, such as those with a zero stride.
+  // Adds blocks to be checked for overlap. Returns false if their layout is too complex. With
+  // `refuse_repeats`, it also returns false if it finds an array that overlaps itself.
   bool add(std::span<const BlockMemory> blocks, uint32_t side, bool refuse_repeats) {
     lanes_.reserve(lanes_.size() + blocks.size());
     const BlockMemory::Runs* known = nullptr;
@@ -340,8 +341,8 @@ class LaneList {
     return true;
   }
 
-  // Returns whether any of the added blocks overlap. If `two_sides` is set, overlaps between blocks
-  // with the same `side` are ignored.
+  // Returns true if any two blocks overlap. With `two_sides`, the blocks form two groups, and only
+  // an overlap between the groups counts.
   bool overlap(bool two_sides);
 
  private:
@@ -377,8 +378,8 @@ bool sweep(std::span<Lane> lanes, bool two_sides) {
     Lane& lane = lanes[live - 1];
     if (lane.start < visited_end[two_sides ? 1 - lane.side : 0]) return true;
     if (live == 1) return false;
-    // The memory ranges in `lane` cannot overlap each other, so only the other lanes matter. Skip
-    // ahead to the nearest range of another lane.
+    // A lane is a sorted list of ranges that never overlap each other. It is therefore safe to skip
+    // ahead until another lane's range begins.
     const std::optional<uintptr_t> after = lane.skip_to(lanes.front().start);
     uintptr_t& end = visited_end[two_sides ? lane.side : 0];
     end = std::max(end, lane.start + lane.piece_bytes());

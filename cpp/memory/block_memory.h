@@ -58,8 +58,7 @@ class BlockMemory {
   BlockMemory(uintptr_t origin, std::shared_ptr<const Runs> runs);
 
   uint64_t bytes() const { return bytes_; }
-  // Returns the block's base address, to which the offsets in runs() are added. A contiguous block
-  // starts at this address.
+  // Returns the block's base address. All offsets in runs() are relative to it.
   uintptr_t origin() const { return origin_; }
   const Runs* runs() const { return runs_.get(); }
   // Returns whether the block's contiguous pieces are too small to copy efficiently one by one.
@@ -82,7 +81,7 @@ class BlockMemory {
   uintptr_t origin_ = 0;
   uint64_t bytes_ = 0;
   bool in_small_pieces_ = false;
-  std::shared_ptr<const Runs> runs_;  // The pointer is null for a contiguous block.
+  std::shared_ptr<const Runs> runs_;  // `runs_` is null if the block is contiguous.
 };
 
 // MemoryCursor iterates over the contiguous pieces of a block, starting at any byte offset.
@@ -116,11 +115,10 @@ class MemoryCursor {
   std::array<uint64_t, kArrayDimsMax> index_;
 };
 
-// Returns whether the blocks cover any address more than once. Such blocks cannot be the
-// destination of a copy.
+// Returns true if a block overlaps itself or another block. It is not safe to write to such blocks.
 //
-// If an array's rows interleave in memory, the overlap check must examine each row separately.
-// Above about a million such rows, it gives up and reports an overlap to be safe.
+// A layout with over a million interleaved rows is too costly to check. To be safe, the function
+// returns true for such a layout.
 bool any_overlap(std::span<const BlockMemory> blocks);
 // Returns whether `a` and `b` share a byte. Overlaps within `a` or within `b` are ignored.
 bool any_overlap(std::span<const BlockMemory> a, std::span<const BlockMemory> b);

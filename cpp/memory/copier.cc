@@ -51,7 +51,7 @@ void Copier::run(size_t num_units, bool alone, const std::function<void(size_t)>
   wake_.notify_all();
   for (size_t i = job.next.fetch_add(1); i < num_units; i = job.next.fetch_add(1)) work(i);
   std::unique_lock lock(mutex_);
-  std::erase(jobs_, &job);  // No more worker threads can join the job after this.
+  std::erase(jobs_, &job);  // Dequeue the job, so that no more workers pick it up.
   while (!left_.wait_for(lock, kCopierLook, [&] { return job.num_inside == 0; })) {
     lock.unlock();
     // Only the calling thread can detect Ctrl-C, so it polls here on behalf of the worker threads.
@@ -65,7 +65,7 @@ Copier& Copier::for_sockets() {
   try {
     if (for_sockets_ == nullptr) for_sockets_ = std::make_unique<Copier>(kSocketThreads);
   } catch (const std::system_error&) {
-    // If no more threads can be created, the existing pool does the work.
+    // The new pool's threads could not be started, so use this pool instead.
     return *this;
   }
   return *for_sockets_;

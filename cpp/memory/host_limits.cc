@@ -151,8 +151,8 @@ MemoryRoom HostLimits::cgroup_memory() const {
            : limit_in(folder + "memory.limit_in_bytes");
     if (limit >= kNoLimit) continue;
     uint64_t used = count_in(folder + (v2 ? "memory.current" : "memory.usage_in_bytes"));
-    // The page cache is reclaimable, so it does not count as used memory. Its size is taken from
-    // active_file and inactive_file, which exclude shared memory.
+    // Subtract the caches that the kernel can reclaim. Shared memory is not reclaimable, so use
+    // counters that exclude it.
     const std::string total = v2 ? "" : "total_";
     for (const std::string& cache :
          fields_in(folder + "memory.stat",
@@ -192,8 +192,8 @@ bool HostLimits::transparent_huge_pages() const {
          line.find("[deny]") == std::string::npos;
 }
 
-// CAP_IPC_LOCK lifts the mlock() limit, but not inside a container's user namespace. The uid_map
-// shows whether the process is in one.
+// A process with CAP_IPC_LOCK may lock any amount of memory. The capability has no effect inside a
+// container's user namespace, which we detect by reading uid_map.
 uint64_t HostLimits::lockable_bytes() const {
   const std::string effective = fields_in(root_ + "/proc/self/status", {"CapEff:"})[0];
   const bool capable = (strtoull(effective.c_str(), nullptr, 16) >> CAP_IPC_LOCK & 1) != 0;

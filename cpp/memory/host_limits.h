@@ -16,7 +16,7 @@ std::string id_list_text(const IdList& ids);
 
 // The host and the process's cgroups each have a memory limit. MemoryRoom describes the tightest.
 struct MemoryRoom {
-  uint64_t available = UINT64_MAX;  // Reclaimable cache counts as available memory.
+  uint64_t available = UINT64_MAX;  // `available` includes caches that the kernel can reclaim.
   uint64_t limit = UINT64_MAX;
   // `owner` names the source of the memory limit in error messages, for example "the container".
   std::string owner = "the host";
@@ -35,7 +35,7 @@ class HostLimits {
   // cgroup share the quota.
   unsigned cpu_quota() const;
   MemoryRoom machine_memory() const;
-  MemoryRoom cgroup_memory() const;  // Reports unlimited memory if no cgroup limit is visible.
+  MemoryRoom cgroup_memory() const;  // If no cgroup limit is found, the result says "unlimited".
   MemoryRoom memory() const;
   // Returns how many bytes of reserved 2 MiB huge pages this process can still get, given its
   // cpuset and cgroup limits.
@@ -43,9 +43,9 @@ class HostLimits {
   bool transparent_huge_pages() const;  // Returns whether THP is enabled for shared memory.
   uint64_t lockable_bytes() const;  // Returns the mlock() limit, or UINT64_MAX if there is none.
 
-  IdList memory_nodes() const;  // Returns the NUMA nodes whose memory the cpuset allows.
-  // Returns the allowed NUMA nodes that have CPUs. A node without CPUs is GPU memory or a slower
-  // memory tier.
+  IdList memory_nodes() const;  // Returns the NUMA nodes on which this process may allocate memory.
+  // Returns the NUMA nodes from memory_nodes() that have CPUs. This leaves out GPU memory and
+  // slower memory tiers.
   IdList socket_nodes() const;
   IdList cpus_of(unsigned node) const;
 

@@ -25,10 +25,11 @@ std::vector<uint64_t> mask_of(const IdList& ids) {
 struct MemoryPolicy {
   int mode = MPOL_DEFAULT;
   IdList nodes;
-  // Returns true if the NUMA policy only selects a set of nodes, which still allows interleaving.
-  // vLLM uses such a policy when an engine spans two CPU sockets.
+  // Returns true if the policy just names the NUMA nodes to use, so that we can still interleave
+  // over them. vLLM sets such a policy when an engine spans two CPU sockets.
   bool only_confines() const {
-    constexpr int kPreferredMany = 5;  // Headers before Linux 5.15 lack MPOL_PREFERRED_MANY.
+    // This is MPOL_PREFERRED_MANY, which was added in Linux 5.15.
+    constexpr int kPreferredMany = 5;
     return mode == MPOL_BIND || mode == kPreferredMany;
   }
 };
@@ -87,8 +88,7 @@ void Interleave::visit(uint32_t frame) const {
   if (visit_.empty()) return;
   const std::vector<uint64_t> mask = mask_of(visit_[frame % visit_.size()]);
   if (syscall(SYS_sched_setaffinity, 0, mask.size() * sizeof mask[0], mask.data()) == 0) return;
-  // The thread could not move to this NUMA node's CPUs. Warn only on the first attempt for each
-  // node.
+  // Setting the CPU affinity failed. Warn at most once per NUMA node.
   if (frame >= visit_.size()) return;
   add_notice("warning", "the pool is not evenly interleaved over the NUMA nodes " +
                             id_list_text(nodes_) + ": this process may neither set a memory " +

@@ -27,8 +27,8 @@ class Interleave {
  private:
   // The pool is spread over these NUMA nodes. If the list is empty, the kernel places the pages.
   IdList nodes_;
-  // If mbind() is unavailable, pages are placed by first touch, and `visit_` lists the CPUs of each
-  // NUMA node. Otherwise it is empty.
+  // `visit_` lists the CPUs of each NUMA node, for placing pages by first touch. It is cleared if
+  // mbind() succeeds.
   std::vector<IdList> visit_;
   std::string description_;
 };

@@ -44,8 +44,7 @@ LivenessWatch::LivenessWatch(const LivenessWord& word, std::function<void()> end
 
 LivenessWatch::~LivenessWatch() {
   stopping_.store(true);
-  // The wake-up is sent repeatedly, because it is lost if the thread has not yet entered
-  // FUTEX_WAIT.
+  // The watcher thread misses a wake-up if it has not entered FUTEX_WAIT yet, so keep trying.
   while (waiting_.load()) {
     wake_all(word_);
     std::this_thread::sleep_for(std::chrono::microseconds(50));

@@ -19,7 +19,7 @@ namespace kvstore {
 
 using LivenessWord = std::atomic<uint32_t>;
 
-// A node uses LivenessMark to make the kernel signal its death to local clients.
+// This class asks the kernel to notify local clients when the node dies.
 class LivenessMark {
  public:
   // Makes the kernel set FUTEX_OWNER_DIED in `word` when the calling thread exits for any reason.
@@ -28,7 +28,7 @@ class LivenessMark {
 
  private:
   void* entry_ = nullptr;  // `entry_` is the only entry of the thread's robust futex list.
-  struct {                 // The layout matches the kernel's robust_list_head.
+  struct {                 // This struct mirrors the kernel's robust_list_head.
     void** first;
     intptr_t word_offset;
     void* pending;

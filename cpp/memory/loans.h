@@ -22,8 +22,8 @@ class Loans {
     ~Loan();
     Loan(const Loan&) = delete;
     Loan& operator=(const Loan&) = delete;
-    // Returns whether this put or get may use its buffers. As with a read-write lock, readers may
-    // share a buffer, but a writer needs exclusive access.
+    // Returns true if the buffers were locked successfully. Several puts may share a buffer, but a
+    // get needs exclusive access.
     bool granted() const { return granted_; }
 
    private:

@@ -58,9 +58,9 @@ void copy_piece(uint8_t* piece, Ours* ours, size_t bytes) {
 }
 
 // ---- transposing -------------------------------------------------------------------------------
-// An N x N tile is held in N 16-byte registers, one per row, and is transposed in log2(N) rounds of
-// shuffles. Each round interleaves row i with row i + N/2. This is 12 times as fast as copying one
-// element at a time.
+// The code below transposes small square tiles in SIMD registers, which is 12 times as fast as
+// copying single elements. A tile with N rows takes log2(N) rounds. Each round interleaves row i
+// with row i + N/2.
 
 template <class T>
 struct Register {

@@ -146,7 +146,8 @@ void Pool::mark_frame_taken(uint32_t frame) {
   --num_free_frames_;
 }
 
-// Takes a free 2 MiB frame, or else reclaims an empty one from another size class.
+// Allocates a 2 MiB frame. It prefers a free frame, but can take an empty one from another size
+// class.
 // REQUIRES: the requesting size class is out of space.
 std::optional<uint32_t> Pool::take_frame() {
   if (num_free_frames_ == 0) {
@@ -243,7 +244,8 @@ void Pool::count_taken(const LargeSlot& large, bool taken) {
 void Pool::break_frame(uint32_t frame) {
   Frame& record = frames_[frame];
   if (record.size_class == kLargeClass) {
-    // This 2 MiB frame holds only unused allocations. Release them until the whole frame is free.
+    // The blocks in this 2 MiB frame are gone, but their allocations were kept for reuse. Release
+    // those allocations now.
     while (frames_[frame].kind == FrameKind::kCut) {
       const SlotId* const cells = record.cells.get();
       break_large(*std::find_if(cells, cells + cells_per_frame(kLargeClass),
@@ -251,7 +253,7 @@ void Pool::break_frame(uint32_t frame) {
     }
     return;
   }
-  // Small allocations fill a frame from the front, so they own its first `num_owned` cells.
+  // A frame of small blocks is filled from the front, so the loop can stop at `num_owned`.
   for (uint32_t index = 0; index < record.num_owned; ++index) {
     unlink_free(free_small_[record.size_class], record.cells[index]);
     drop_slot(record.cells[index]);
@@ -329,7 +331,8 @@ void Pool::unlist_large(SlotId slot) {
 
 // ---- take, commit, free ------------------------------------------------------------------------
 
-// Allocates space for one block from the unused end of the size class's current slab.
+// Each size class fills one 2 MiB frame at a time. This function allocates the next cell in that
+// frame.
 SlotId Pool::carve(SizeClass size_class) {
   uint32_t& frame = carving_[size_class];
   Frame& record = frames_[frame];
@@ -392,8 +395,8 @@ std::optional<SlotId> Pool::take_large(uint32_t cells) {
   return slot;
 }
 
-// Giving every rare block size its own 2 MiB slab would waste much of the pool. Returns true if a
-// block of this size class should be stored among the large blocks instead.
+// Returns true if a small block should be stored in the memory meant for large blocks. This avoids
+// spending a whole 2 MiB slab on a rare block size.
 bool Pool::borrows(SizeClass size_class) const {
   constexpr size_t kBegunShare = 4, kBegunMin = 3;
   if (size_class == kLargeClass || free_small_[size_class].size > 0 ||
@@ -418,8 +421,8 @@ Pool::Taken Pool::grant(SlotId slot, uint64_t bytes) {
   slots_[slot].entry = kNoEntry;
   taken_bytes_ += slot_bytes(slot);
   ++num_taken_;
-  // Change the generation to invalidate old references to this memory. Adding 2 keeps it odd, which
-  // means "not readable", as in a seqlock.
+  // A new generation invalidates old references to this memory. The number must stay odd until the
+  // block is fully written, so add 2.
   const uint64_t generation = segment_.header(slot).generation.load(std::memory_order_relaxed) + 2;
   segment_.header(slot).generation.store(generation, std::memory_order_release);
   return Taken{slot, generation, first_extents(slot, bytes)};
@@ -432,8 +435,7 @@ std::optional<Pool::Taken> Pool::take(uint64_t bytes) {
 
 void Pool::take_each(std::span<const uint64_t> lengths,
                      const std::function<void(size_t, Taken)>& use) {
-  // The lock is released after this many allocations, so that a large batch does not stall other
-  // threads.
+  // Unlock the pool after every kSlotsPerLock allocations, so that other threads get a turn.
   constexpr size_t kSlotsPerLock = 256;
   for (size_t i = 0; i < lengths.size();) {
     const std::lock_guard lock(mutex_);

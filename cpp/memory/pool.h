@@ -44,8 +44,8 @@ inline constexpr uint32_t kSlotsPerFrameMax = 32768;
 // multiples of 64 bytes, with eight sizes per power of two. Except for tiny blocks, padding wastes
 // at most about 11%.
 //
-// A block above 128 KiB is stored in 8 KiB cells that need not be adjacent, so large blocks waste
-// little memory and cannot fragment the pool.
+// A block larger than 128 KiB is split into 8 KiB cells, which wastes little memory. The cells can
+// be anywhere in the pool, so fragmentation is not a problem.
 using SizeClass = uint8_t;
 inline constexpr SizeClass kNumClasses = 89;
 inline constexpr SizeClass kLargeClass = kNumClasses;
@@ -60,7 +60,7 @@ struct Shape {
   auto operator<=>(const Shape&) const = default;
 };
 Shape shape_of(uint64_t bytes);
-// Returns the allocation that a block of `bytes` needs in the given size class.
+// Returns how many cells of `size_class` are needed to hold `bytes`, as a Shape.
 Shape shape_in(SizeClass size_class, uint64_t bytes);
 uint64_t shape_bytes(const Shape& shape);
 // Returns how many blocks of the given size fit into `frames` * 2 MiB of empty memory.
@@ -76,7 +76,7 @@ inline constexpr unsigned kEntryBits = 24;
 inline constexpr uint32_t kEntryMask = (1U << kEntryBits) - 1;
 
 struct PoolUsage {
-  uint64_t capacity_bytes = 0;  // The capacity counts only memory that has been faulted in.
+  uint64_t capacity_bytes = 0;  // `capacity_bytes` excludes memory that is not faulted in yet.
   uint64_t free_bytes = 0;      // `free_bytes` includes the gaps in partly used slabs.
   uint64_t taken_bytes = 0;     // `taken_bytes` is the allocated memory, including padding.
   uint32_t free_frames = 0;
@@ -121,7 +121,7 @@ class Pool {
   // An Occupant is a block that must be evicted to free a given 2 MiB frame.
   struct Occupant {
     SlotId slot;
-    // kNoEntry means that the block is still being written, so it cannot be evicted.
+    // `entry` is kNoEntry while the block is being written. Such a block cannot be evicted.
     EntryRef entry;
   };
   std::vector<Occupant> occupants(uint32_t frame) const;
@@ -138,24 +138,24 @@ class Pool {
   // Returns the slot's location, which the next process passes to adopt() in a warm restart.
   // REQUIRES: the slot is allocated.
   Place place_of(SlotId slot, uint64_t length) const;
-  // In a warm restart, allocates a slot exactly where the previous process stored a block. Returns
-  // nullopt if the location is invalid or already taken.
+  // Takes over a block that the previous process left in memory before a warm restart. Returns its
+  // slot, or nullopt if `place` is invalid or already in use.
   // REQUIRES: all slots so far were allocated by adopt().
   std::optional<SlotId> adopt(const Place& place);
 
   // ---- compaction (pool_compaction.cc)
-  // For each size class, Holes counts the free bytes in its partly used slabs. Other size classes
-  // cannot use those bytes.
+  // This array holds the number of free bytes in each size class's partly used slabs. No other size
+  // class can use those bytes.
   using Holes = std::array<uint64_t, kLargeClass + 1>;
   Holes holes() const;
   // Returns candidates for compaction: a few partly used 2 MiB frames, emptiest first.
   std::vector<uint32_t> frames_with_holes(SizeClass size_class) const;
-  // Allocates all free space in a 2 MiB frame, so that no new block lands there while compaction
-  // empties the frame. Returns the placeholder allocations.
+  // Keeps new blocks out of a 2 MiB frame during compaction. It fills the frame's free space with
+  // dummy allocations, and returns them.
   std::vector<SlotId> take_holes(uint32_t frame, SizeClass size_class);
 
   uint32_t num_frames() const { return static_cast<uint32_t>(frames_.size()); }
-  uint32_t free_frames() const;  // Counts the 2 MiB frames that no size class has claimed.
+  uint32_t free_frames() const;  // Returns how many 2 MiB frames belong to no size class.
   uint64_t taken_bytes() const;
   uint64_t capacity_bytes() const;
   PoolUsage usage() const;
@@ -172,8 +172,8 @@ class Pool {
   struct Frame {
     FrameKind kind = FrameKind::kAbsent;
     SizeClass size_class = kLargeClass;
-    // A 2 MiB frame is divided into equal cells. `num_taken` counts the cells in use, and
-    // `num_owned` also includes those on a free list.
+    // `num_taken` is the number of cells in use in this frame. `num_owned` is that number plus the
+    // cells on a free list.
     uint32_t num_owned = 0;
     uint32_t num_taken = 0;
     // A 2 MiB frame is divided into equal cells. cells[i] is the allocation that owns cell i, or
@@ -182,8 +182,8 @@ class Pool {
     Neighbours idle;
     Neighbours open;
   };
-  // FrameList is an intrusive doubly linked list of frames. `links` selects the member of Frame
-  // that holds the links.
+  // FrameList is an intrusive doubly linked list of frames. `links` says which field of Frame
+  // stores the previous and next frame.
   struct FrameList {
     Neighbours Frame::*links;
     uint32_t head = UINT32_MAX;

@@ -25,8 +25,8 @@ constexpr uint64_t kAnswerPartsMax = wire::kBodyBytesMax / 8;
 
 // ---- get: lookup → read → release --------------------------------------------------------------
 
-// Returns true if the blocks' checksums fit in one reply. Even a small cache can exceed the limit,
-// because a request may repeat a key many times.
+// Returns true if the blocks' checksums fit in one reply. They may not fit if, for example, a
+// request repeats one key many times.
 bool answerable(const LeaseBatch& leases) {
   uint64_t parts = 0;
   for (const auto& item : leases.items) parts += item ? item->parts.size() : 0;
@@ -75,7 +75,8 @@ Reply leased(const RequestContext& context, const LeaseBatch& leases) {
   return reply;
 }
 
-// Sends the new leases to the client. If they exceed a limit, the request is refused instead.
+// Builds the reply that gives `leases` to the client. Refuses the request if the client has too
+// many leases, or if the reply would be too large.
 Outcome hand_over(const RequestContext& context, LeaseBatch& leases, bool view) {
   LocalTransport& store = *context.store;
   if (store.session().num_asked() > context.leases_max) {
@@ -95,8 +96,8 @@ Outcome lookup_until(const RequestContext& context, const wire::Lookup& message,
   const auto leases =
       context.store->lookup(message.keys, message.skip, message.run,
                             {.deadline = deadline, .ssd_bytes_max = message.ssd_bytes_max});
-  // Count the cache hits now. In a cluster, this node did not see the earlier prefix match, because
-  // the master answered it.
+  // Cache hits are normally counted during the prefix match. In a cluster the master does the
+  // matching, so the node counts its hits here instead.
   if (message.run && message.reader != 0) {
     BlockCounters& counters = context.store->node().blocks().table.counters();
     counters.requested.fetch_add(message.keys.size() - message.skip, std::memory_order_relaxed);
@@ -111,7 +112,7 @@ Outcome lookup(const RequestContext& context, wire::Lookup message, const Arriva
   if (message.skip > message.keys.size()) return refused("a Lookup skips more keys than it has");
   const Nanos until = later(arrival.now, std::max<Nanos>(0, message.wait_ns));
   const auto asked = std::span(message.keys).subspan(message.skip);
-  // A lookup that needs nothing from the SSD never waits, so run it on this thread.
+  // If none of the blocks is on SSD, the lookup is fast enough to run on this thread.
   if (!context.store->any_demoted(asked, message.run))
     return lookup_until(context, message, arrival.now);
   return on_another_thread([context, message = std::move(message), until] {
@@ -166,7 +167,7 @@ Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t 
   }
   if (message.any_too_small) payload.clear();
   Reply reply = reply_with(message);
-  // The kernel cannot do zero-copy sends from reserved huge pages, so such a pool uses plain sends.
+  // The kernel does not support zero-copy sends from reserved huge pages.
   reply.lent = confirms && context.trusted && !segment.has_reserved_pages() && !payload.empty() &&
                bytes / payload.size() >= kLentPieceBytesMin;
   if (reply.lent) {
@@ -330,8 +331,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   if (message.owner != 0) context.store->session().set_pin_owner(message.owner);
   const auto operation = static_cast<KeyOperation>(message.operation);
   const bool unpins = operation == KeyOperation::kUnpin || operation == KeyOperation::kUnkeep;
-  // The quota on pinned bytes is cluster-wide. Sync the tenant's usage with the master before and
-  // after pinning, so that each node's quota check sees the pins at other nodes.
+  // A tenant's pin quota covers the whole cluster, so each node must know how much the others have
+  // pinned. Exchange those totals with the master before and after pinning.
   const Tenant* const tenant = context.store->session().space().tenant.load();
   const bool pins_in_quota =
       tenant != nullptr && tenant->pinned.has_quota() &&
@@ -340,8 +341,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version] {
     Node& node = context.store->node();
     wire::Applied applied;
-    // If the node is still restoring pins after a restart, it may pin these blocks again. Warn the
-    // client that its unpin may not last. The warning needs wire version 4.
+    // While a restarted node is restoring its old pins, an unpin request may be undone. Tell the
+    // client about that risk (wire version 4 and later).
     applied.lasts = !unpins || version < 4 || !node.is_restoring();
     applied.member_records = node.replication().member_records.load();
     const bool by_key =
@@ -358,7 +359,7 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
     } catch (const NotJournaled&) {
       applied.lasts = false;
     }
-    // Report a removal immediately, so that the masters drop the blocks from their indexes.
+    // Tell the masters right away that the blocks are gone.
     if (operation == KeyOperation::kRemove && applied.count > 0) node.report_rounds().wake();
     return answer_with(applied);
   };
@@ -437,10 +438,10 @@ Outcome audit(const RequestContext& context, const wire::Audit&) {
 
 using Handler = std::function<Outcome(const RequestContext& context, std::span<const uint8_t> body,
                                       const Arrival& arrival)>;
-// The table is indexed by message type. Types that are not requests have an empty entry.
+// This array maps each message type to its handler. Only requests have handlers.
 using Handlers = std::array<Handler, wire::kTypesEnd>;
 
-// Registers a handler for the type of message that it takes.
+// Adds `serve_one` to `handlers`. The message type is deduced from its second parameter.
 template <class Argument, class... More>
 void enter(Handlers& handlers, Outcome (*serve_one)(const RequestContext&, Argument, More...)) {
   using Message = std::remove_cvref_t<Argument>;
@@ -499,8 +500,8 @@ class NodeService final : public Service {
  private:
   const RequestContext context_;
   HitStatsRequests hit_stats_;
-  // Each client gets its own descriptor of the shared memory, with a file lock on it. After a warm
-  // restart, the locks show which clients still map the memory.
+  // `data_` is this client's own descriptor for the shared memory. It carries a file lock, which
+  // lets a restarted node see that the client still maps the memory.
   Descriptor data_;
 };
 
@@ -548,7 +549,7 @@ Reply refuse(wire::Why why, const std::string& message) {
 
 Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
               std::span<const uint8_t> body, Nanos now) {
-  // The table is leaked on purpose, so that it stays valid for threads that still run at exit.
+  // `handlers` is never freed, because other threads may still use it while the process exits.
   static const Handlers& handlers = *handlers_of(
       match, exists, serve_reserve, serve_reserve_more, serve_write, serve_commit, serve_put,
       lookup, redeem, get, read, release, make_view, ticket, verify, complain, apply, clear, list,
@@ -559,8 +560,8 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
   const auto type = static_cast<size_t>(header.type);
   if (type >= handlers.size() || !handlers[type])
     return refused("this message type is not a request to a node");
-  // Old clients cannot flag the blocks that a decode engine is about to read. Adaptive eviction
-  // might drop those blocks too early, so fall back to LRU for this client.
+  // Use plain LRU for old clients. They cannot tell us which blocks a decode engine is about to
+  // read, so adaptive eviction might drop those blocks too early.
   if (header.version < 3) context.store->evict_by_lru(UINT16_MAX);
   return handlers[type](context, body, {now, header.payload_bytes, header.version});
 }

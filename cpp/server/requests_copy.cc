@@ -20,7 +20,8 @@ struct Lending {
   Lending(const Lending&) = delete;
   Lending& operator=(const Lending&) = delete;
 
-  // Reads SSD blocks into temporary buffers, because promoting them would evict other blocks.
+  // Reads blocks from the SSD into temporary buffers. Loading them into the DRAM cache would evict
+  // other blocks.
   void read_ssd(Nanos deadline) {
     std::vector<TierBlock> wanted;
     std::vector<size_t> whose;

@@ -10,8 +10,8 @@ namespace kvstore {
 class HitStatsRequests {
  public:
   using Read = std::function<wire::HitStatsReply()>;
-  // A tenant sees only its own statistics. Tenants are not allowed to record traces, so traces are
-  // not filtered.
+  // If `tenant` is set, the replies show only that tenant's statistics. Traces need no such filter,
+  // because tenants cannot request them.
   HitStatsRequests(Recorder& recorder, std::string tenant, Read read)
       : recorder_(recorder), tenant_(std::move(tenant)), read_(std::move(read)) {}
   static bool takes(wire::Type type) {
@@ -28,8 +28,8 @@ class HitStatsRequests {
     if (tenant_.empty()) return answer_with(answer);
     std::erase_if(answer.spaces, [&](const auto& space) { return space.label.tenant != tenant_; });
     answer.curve = {};
-    // Two kinds of miss are not tracked per namespace, so they could reveal that another tenant
-    // stored the key. Report both as "not stored".
+    // kNodeAway and kOlderNode are not tracked per namespace, so they could reveal another tenant's
+    // keys. Report such misses as "not stored" instead.
     for (wire::SpaceHitStats& space : answer.spaces) {
       for (const Cause cause : {Cause::kNodeAway, Cause::kOlderNode})
         space.missed[0] += std::exchange(space.missed[static_cast<size_t>(cause)], 0);

@@ -14,7 +14,7 @@
 namespace kvstore {
 namespace {
 
-// Returns true if every block has a valid length and is small enough for the pool.
+// Returns true if all block lengths are valid. A block must not be larger than the DRAM pool.
 bool lengths_fit(const std::vector<uint64_t>& lengths, uint64_t pool_bytes) {
   return std::ranges::all_of(lengths, [&](uint64_t length) {
     return length > 0 && length <= std::min(pool_bytes, kBlockBytesMax) &&
@@ -192,9 +192,9 @@ Outcome serve_write(const RequestContext& context, const wire::Write& message,
 
 namespace {
 
-// Returns the indices of the blocks whose checksum is wrong or missing. Those blocks are not
-// committed. Checksums from a shared-memory client are trusted, because its data does not pass
-// through the server.
+// Compares the client's checksums with the server's, and returns the indices of the blocks that
+// fail. The server computes no checksums for a shared-memory client, so it trusts that client's
+// values.
 std::vector<size_t> settle_checksums(GrantBatch& grants, size_t end, bool maps_memory,
                                      const std::vector<Checksums>& parts) {
   std::vector<size_t> damaged;
@@ -213,8 +213,8 @@ std::vector<size_t> settle_checksums(GrantBatch& grants, size_t end, bool maps_m
   return damaged;
 }
 
-// Delays a put's reply until the masters have indexed the new blocks, so that any later prefix
-// match finds them. A master that times out is skipped until it responds again.
+// Delays the reply to a put until the masters know the new blocks, so that the next prefix match
+// finds them. If a master times out, later puts do not wait for it until it recovers.
 Outcome once_reported(const RequestContext& context, wire::PutDone message) {
   ReportRounds& rounds = context.store->node().report_rounds();
   const bool any = std::ranges::any_of(message.statuses, [](Status status) {
@@ -229,8 +229,7 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
     message.visible = reports.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;
     if (!message.visible) message.visible = reports.give_up(round);
-    // While the put waited, the master may have changed which blocks to keep. That affects the
-    // node's spare space, so report a fresh value.
+    // The node's spare space may have changed while we waited for the masters, so measure it again.
     message.load = context.store->node().load(monotonic_now());
     return reply_with(message);
   };
@@ -265,8 +264,8 @@ Outcome serve_commit(const RequestContext& context, const wire::Commit& message)
   return put_done(context, *grants, message.end, message.otherwise, damaged);
 }
 
-// Handles a small put, which reserves, writes and commits in one message. It never waits for space:
-// the reply reports a shortage, and the client falls back to a separate Reserve.
+// Handles a small put that arrives in a single message. If the node is full, the put fails without
+// waiting. The client then retries with a Reserve request, which can wait.
 Outcome serve_put(const RequestContext& context, wire::Put message, const Arrival& arrival) {
   const uint64_t payload_bytes = arrival.payload_bytes;
   LocalTransport& store = *context.store;
@@ -276,7 +275,7 @@ Outcome serve_put(const RequestContext& context, wire::Put message, const Arriva
       total != payload_bytes || payload_bytes > wire::kInlineBytesMax ||
       message.parts.size() != message.lengths.size())
     return refused("malformed Put");
-  message.attempt = {};  // A single-message put needs no id, since no later request refers to it.
+  message.attempt = {};  // Clear the put's id, because no later request will refer to this put.
   const auto grants = store.reserve(put_request(message, store), {});
   if (!store.session().begin_write(*grants)) return refused("the put's session has ended");
   Outcome outcome;

@@ -1,5 +1,5 @@
-// This file handles the requests of UCX clients. The receiver always starts the transfer: the
-// client reads the node's memory for a get, and the node reads the client's memory for a put.
+// This file handles the requests of UCX clients. All data moves by remote reads. For a get, the
+// client reads the node's memory. For a put, the node reads the client's memory.
 #include <algorithm>
 #include <mutex>
 #include <utility>
@@ -119,8 +119,8 @@ Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message) {
       cursor.advance(piece.memory.size());
       if (piece.ends_part) fetched.checksums.push_back(**piece.checksum);
     }
-    // Finish the write. Ignore the reply from full(), because it lacks the checksums that a UCX
-    // client needs.
+    // full() finishes the write and returns a reply without checksums. A UCX client needs the
+    // checksums, so send `fetched` instead.
     sink->full();
     return answer_with(fetched);
   });

@@ -16,15 +16,16 @@ constexpr size_t kEventsKept = 1000;
 constexpr size_t kIoThreadsFew = 4, kIoThreadsMax = 64;
 constexpr size_t kSlowThreadsMin = 16, kSlowThreadsMax = 256;
 constexpr size_t kSlowThreadsPerDisk = 8;
-// Connection ids start here, because a Loop uses the lower epoll ids for its other descriptors.
+// Connection ids are also used as epoll ids. Ids below kFirstConnection are reserved for the event
+// loop's other descriptors.
 constexpr uint64_t kFirstConnection = uint64_t{1} << 32;
 
 }  // namespace
 
 // Returns the default numbers of I/O threads and worker threads.
 ServerThreads default_threads(unsigned cpus, size_t disks) {
-  // An I/O thread sends about 3 GB/s over TCP. On large hosts, leave at least half of the CPUs to
-  // the inference engines.
+  // Each I/O thread adds about 3 GB/s of TCP throughput. On a large host, use at most half of the
+  // CPUs, because the inference engines need the rest.
   const size_t io =
       std::min<size_t>(cpus, std::clamp<size_t>(cpus / 2, kIoThreadsFew, kIoThreadsMax));
   // Each SSD needs several workers. It delivers 7 to 14 GB/s, while a worker reads about 3 GB/s and
@@ -158,7 +159,7 @@ void Server::admit(Descriptor socket) {
     wire::encode(header, head);
     const iovec pieces[] = {{head.data(), head.size()},
                             {const_cast<uint8_t*>(reply.body.data()), reply.body.size()}};
-    send_some(socket.fd(), pieces);  // The refusal is best effort, since the socket closes anyway.
+    send_some(socket.fd(), pieces);  // Try once to tell the client why it is being disconnected.
     return;
   }
   parts_.counters.accepted.fetch_add(1);

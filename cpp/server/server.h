@@ -32,14 +32,14 @@ ServerThreads default_threads(unsigned cpus, size_t disks);
 
 struct ServerOptions {
   std::vector<Address> listen;
-  // `advertise` lists the addresses that a node gives to its clients. If it is empty, the node uses
-  // the listen addresses that are bound to a specific NIC. A master passes nullopt.
+  // `advertise` lists the addresses that a node gives to its clients. An empty list means all TCP
+  // addresses in `listen`, except loopback and wildcard ones. On a master, it is nullopt.
   std::optional<std::vector<Address>> advertise;
-  std::vector<std::string> nics;  // Clients read by RDMA through these NICs.
+  std::vector<std::string> nics;  // `nics` names the NICs that serve RDMA reads.
   Token token;
   std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
   unsigned io_threads = 0;  // If zero, the thread count is derived from the available CPUs.
-  size_t disks = 0;         // The number of SSDs determines the number of worker threads.
+  size_t disks = 0;         // `disks` is the number of SSDs. More SSDs get more worker threads.
   uint32_t connections_max = 4096;
   uint32_t connections_of_a_peer = 64;
   Nanos hello = timing.server.hello;
@@ -75,8 +75,8 @@ class Server {
   void log_event(const std::string& level, const std::string& event,
                  std::vector<std::pair<std::string, std::string>> fields);
   void look_again();  // Wakes the event loops to retry the requests that are waiting.
-  // Stops accepting connections and requests, and lets those in progress finish. Returns true if
-  // all finished before the deadline.
+  // Shuts the server down gracefully. Returns true if all running requests finished before the
+  // deadline.
   bool stop(Nanos deadline);
 
  private:

@@ -31,8 +31,8 @@ struct Reply {
   }
   std::vector<std::span<const uint8_t>> payload;
   std::function<void()> sent;  // This callback runs once the payload has been sent or abandoned.
-  // Some replies require a follow-up from the client, such as releasing a lease. Set this cleanup
-  // callback only on those replies. It runs if the client disconnects before its next message.
+  // This callback runs if the connection breaks and the client may have missed this reply. Set it
+  // only if the reply grants something that the client must release, such as a lease.
   std::function<void()> unheard;
   // If set, the payload's memory stays in use until the client confirms receipt with a Ping or
   // disconnects. The `sent` callback is delayed until then.
@@ -64,8 +64,8 @@ struct Outcome;
 struct Sink {
   struct Piece {
     std::span<uint8_t> memory;
-    // One checksum can cover several consecutive buffers, and `ends_part` marks the last of them.
-    // When that buffer is full, the result is written to `*checksum`.
+    // Several consecutive buffers can share one checksum. The last of them has `ends_part` set, and
+    // its `checksum` says where to store the result.
     std::optional<uint32_t>* checksum;
     bool ends_part;
   };
@@ -82,7 +82,7 @@ class SinkCursor {
   // Returns the unfilled end of the current buffer, where the next received bytes belong.
   std::span<uint8_t> here() const { return sink_.pieces[piece_].memory.subspan(used_); }
   size_t next_piece() const { return piece_ + 1; }
-  // Checksums the bytes that were just received, and moves the cursor past them. They may span
+  // Moves the cursor past newly received bytes, and updates the checksums. The bytes may span
   // several buffers.
   void advance(uint64_t bytes);
 
@@ -97,7 +97,8 @@ struct Outcome {
   std::optional<Reply> reply;
   // If the request has a payload, `sink` says where to store it. The reply comes afterwards.
   std::optional<Sink> sink;
-  // If the reply is not ready yet, the connection polls this callback until it returns a reply.
+  // Set `again` if the reply is not ready yet. The connection then calls it repeatedly until it
+  // returns a reply.
   std::function<std::optional<Reply>()> again;
   // Set `slow` if the `again` callback may block. The callback then runs once, on a worker thread.
   bool slow = false;
@@ -121,8 +122,8 @@ class Service {
   virtual void end() = 0;
 };
 
-// Creates the Service for a client of the namespace `digest`. To refuse the client, it throws
-// std::length_error with the reason.
+// This callback creates the Service for a new client. `digest` identifies the client's namespace.
+// The callback can refuse the client by throwing std::length_error with a reason.
 using OpenService = std::function<std::unique_ptr<Service>(
     const std::string& digest, const wire::Hello& hello, bool maps_memory)>;
 

@@ -1,8 +1,8 @@
-// BatchClock is a node's logical clock. It gives each request (a *batch* of blocks) an increasing
-// number, which serves as the last-access time of those blocks (Stamp in policy/policy.h).
+// BatchClock is a node's logical clock. It gives each request a timestamp, called its batch number.
+// Blocks record that number as their last-access time (Stamp in policy/policy.h).
 //
-// In a cluster, or with adaptive eviction, the node needs the real ages of blocks. The clock then
-// counts microseconds. Otherwise it just counts requests.
+// The clock counts microseconds if the node is in a cluster or uses adaptive eviction, because both
+// need the real ages of blocks. Otherwise it ticks once per request.
 //
 // The class is thread-safe. Callers supply the current time as `now`.
 #pragma once
@@ -20,7 +20,7 @@ class BatchClock {
       : start_(start), follows_time_(follows_time || start) {}
   bool timed() const { return start_.has_value(); }
   uint64_t current() const { return batch_.load(std::memory_order_relaxed); }
-  uint64_t next(Nanos now = 0) {  // Returns a batch number larger than all earlier ones.
+  uint64_t next(Nanos now = 0) {  // Returns a new timestamp, which is larger than all earlier ones.
     if (!follows_time_) return batch_.fetch_add(1, std::memory_order_relaxed);
     uint64_t least = current(), batch;
     do {
@@ -43,8 +43,8 @@ class BatchClock {
   }
 
  private:
-  // A block copied from another node can be older than this host's uptime. Adding kBase keeps its
-  // timestamp positive.
+  // kBase is added to all timestamps to keep them positive. That matters for a block from another
+  // node, whose last access may have been before this host booted.
   static constexpr uint64_t kBase = uint64_t{1} << 44;
   const std::optional<Nanos> start_;
   const bool follows_time_;

@@ -17,8 +17,8 @@ namespace kvstore {
 class Tenant;
 class Tier;
 using NamespaceId = uint32_t;
-// A block has one checksum for every N bytes, and a PartSizeId is a small id for N. N can vary
-// within a namespace, because engines may have different numbers of ranks.
+// A block is split into parts, each with its own checksum. A PartSizeId is a short id for the size
+// of those parts. Engines with different numbers of ranks may use different sizes in one namespace.
 using PartSizeId = uint16_t;
 inline constexpr unsigned kPartSizeBits = 10;
 inline constexpr uint32_t kNamespacesMax = 1U << (32 - kPartSizeBits);
@@ -32,10 +32,11 @@ struct Namespace {
   std::atomic<uint32_t> version{1};
   mutable std::atomic<int64_t> blocks{0}, bytes{0}, pinned_bytes{0}, ssd_bytes{0};
   mutable std::atomic<uint64_t> read_bytes{0}, put_bytes{0}, dram_evictions{0}, ssd_evictions{0};
-  // True if a session watches this namespace for changes (node/watches.h).
+  // True if a client has subscribed to changes in this namespace (node/watches.h).
   mutable std::atomic<bool> watched{false};
-  std::atomic<Tenant*> tenant{nullptr};  // The tenant is null until NamespaceRegistry::bind().
-  std::string model;                     // The model name is constant once `tenant` is set.
+  // `tenant` is null until NamespaceRegistry::bind() sets it.
+  std::atomic<Tenant*> tenant{nullptr};
+  std::string model;  // `model` never changes after `tenant` has been set.
 };
 
 class NamespaceRegistry {
@@ -50,8 +51,8 @@ class NamespaceRegistry {
   // Returns all namespaces if any has been created or cleared since the last call. Otherwise
   // returns an empty list. Pass the same `seen` variable to every call.
   std::vector<const Namespace*> all_if_changed(uint64_t* seen) const;
-  // Raises the namespace's version to `to`, or by one if `to` is zero. Returns the new version, or
-  // 0 if the version was already at least `to`.
+  // Increases the namespace's version, and returns the new value. `to` is the target version, and
+  // zero means the next one. Returns 0 if the target had already been reached.
   uint32_t raise_version(Namespace& space, uint32_t to);
   // Sets the namespace's tenant and model. Only the first call has an effect.
   void bind(Namespace& space, Tenant& tenant, const std::string& model);
@@ -63,8 +64,8 @@ class NamespaceRegistry {
   }
 
  private:
-  Tier* const tier_;  // The pointer is null on a node without an SSD tier.
-  // The part sizes are written under mutex_ and read without it.
+  Tier* const tier_;  // `tier_` is null if the node has no SSD.
+  // This array maps a PartSizeId to a size in bytes. Writers hold mutex_, but readers need no lock.
   std::array<std::atomic<uint64_t>, 1U << kPartSizeBits> part_bytes_{};
   std::atomic<uint64_t> num_changes_{0};
   mutable std::mutex mutex_;  // Guards the members below.

@@ -102,7 +102,7 @@ std::string Stripe::audit() const {
 Stripes::Stripes(const Segment& segment, uint64_t seed)
     : seed_(seed), stripes_(std::make_unique<std::optional<Stripe>[]>(kStripes)) {
   for (uint32_t i = 0; i < kStripes; ++i) stripes_[i].emplace(i, seed, segment, slabs_);
-  // Allocate the first slab now, so that a memory shortage is detected at startup.
+  // This dummy allocation makes a memory shortage show up at startup.
   slabs_.allocate(64);
 }
 

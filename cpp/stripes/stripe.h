@@ -58,7 +58,8 @@ struct Entry {
   static constexpr uint8_t kInUse = 1;  // The entry is allocated, not on the free list.
   // The block has left the index, and is freed when its last lease ends.
   static constexpr uint8_t kDoomed = 2;
-  // The evictor found the block leased or pinned. It stays off the eviction lists until released.
+  // The block was taken off the eviction lists because it is leased or pinned. It goes back when it
+  // is released.
   static constexpr uint8_t kParked = 4;
   static constexpr uint8_t kKept = 8;  // The block has a persistent pin, which no session owns.
   static constexpr uint8_t kUsedAgain = 16;  // The block was accessed after its put.
@@ -113,8 +114,8 @@ struct Entry {
   }
 };
 
-// Slabs allocates zeroed memory for entries and indexes, in whole cache lines. Only the destructor
-// frees memory.
+// This arena allocator provides zeroed, cache-line-aligned memory for the block table. Nothing is
+// freed until the arena is destroyed.
 class Slabs {
  public:
   uint8_t* allocate(size_t bytes) {
@@ -130,7 +131,7 @@ class Slabs {
  private:
   std::mutex mutex_;  // Guards the members below.
   std::vector<std::unique_ptr<PrivateSlab>> slabs_;
-  size_t used_ = 0;  // This many bytes of the last slab are in use.
+  size_t used_ = 0;  // `used_` is the number of bytes allocated from the last slab.
 };
 
 // A GrowingArray allows lock-free reads, which may return stale data. Old buffers are not freed,
@@ -198,7 +199,8 @@ class alignas(64) Stripe {
       if (entry(id).live()) visit(id, entry(id));
     }
   }
-  // Returns the first entry id with this hash for which equal(id) is true, or kNotHere.
+  // Searches the index for a hash, and calls equal(id) on each candidate. Returns the id of the
+  // first match, or kNotHere.
   uint32_t find_if(uint64_t hashed, auto&& equal) const {
     ++num_lookups_;
     const int64_t at = probe(hashed, equal);
@@ -209,7 +211,8 @@ class alignas(64) Stripe {
       return entry(id).key == name.key && entry(id).name_space() == name.space.id;
     });
   }
-  // Returns the block's entry id, or kNotHere. Entries of old namespace versions are ignored.
+  // Returns the block's entry id, or kNotHere. A block counts as missing if its namespace was
+  // cleared after it was stored.
   uint32_t find(const BlockName& name) const {
     const uint32_t id = find_any_version(name);
     return id != kNotHere && entry(id).version == name.space.version.load() ? id : kNotHere;
@@ -342,7 +345,8 @@ class Stripes {
     }
   }
 
-  // Looks up a block in DRAM without locking. Locks would double the time of a prefix match.
+  // Finds a block in DRAM without taking a lock. With locks, a prefix match would take twice as
+  // long.
   //
   // Returns the block's entry, or kNoEntry for a miss. If another thread was changing the index,
   // returns nullopt, and the caller must retry under the lock.
@@ -360,7 +364,8 @@ class Stripes {
     if (stripe.sequence_.load(std::memory_order_relaxed) != before) return std::nullopt;
     return found;
   }
-  // Calls use(i, name) for each key, and stops if `use` returns false.
+  // Passes each key's index and BlockName to the `use` callback. Stops early if the callback
+  // returns false.
   //
   // The loop prefetches upcoming entries. Otherwise, CPU cache misses take a third of the time
   // (measured with 256 keys and a million entries).

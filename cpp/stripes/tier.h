@@ -32,7 +32,7 @@ struct TierRef {
 
 struct TierBlock {
   TierRef ref;
-  uint32_t offset = 0;  // The offset is opaque to callers, and is used only by Tier::read().
+  uint32_t offset = 0;  // Only Tier::read() may interpret `offset`.
   BlockRecord record;
   bool readable = true;  // False while the block's disk is offline.
   EvictionClass eviction_class = EvictionClass::kUnclassified;
@@ -43,7 +43,8 @@ struct TierStatus {
   // `catch_ups` increases whenever the tier finishes a flush or an eviction. A caller that waits
   // for space watches this counter to see whether the tier is making progress.
   uint64_t catch_ups = 0;
-  Stamp next_victim = 0;  // Holds the last-access time of the block that the tier evicts next.
+  // `next_victim` is the last-access time of the block that will be evicted next.
+  Stamp next_victim = 0;
   bool admits_all = true;
   // True if the tier's write rate is limited. Such a tier may refuse blocks even when it has space.
   bool has_budget = false;
@@ -80,8 +81,8 @@ class Tier {
   virtual void abort(TierRef ref) = 0;
 
   enum class Held : uint8_t { kNo, kOffline, kReadable };
-  // Checks that the block at `ref` has this key and belongs to the namespace's current version.
-  // Returns kOffline if the block matches but its disk is offline.
+  // Returns whether the block for `key` is stored at `ref`, and whether its disk is online. A block
+  // from an older version of the namespace does not count.
   virtual Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const = 0;
   virtual std::optional<TierBlock> find(TierRef ref, const Namespace* only = nullptr) const = 0;
   // Returns a block's metadata like find(), for callers that do not need the block's checksums.
@@ -91,18 +92,18 @@ class Tier {
   // Updates the block's last-access time and target replica count, but never lowers either. Returns
   // the old values.
   virtual RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas) = 0;
-  // Gives the tier the adaptive eviction policy's latest parameters. A tier may ignore them.
+  // This method receives new parameters for adaptive eviction. A tier may ignore them.
   virtual void follow(const PlanTerms&) {}
   // Advises the tier to retain a block, or to evict it first. A tier may ignore the advice.
   virtual void classify(TierRef, EvictionClass) {}
   // Briefly protects a block from eviction, as if it had just been put.
   virtual void protect(TierRef) {}
   virtual void read(std::span<const TierBlock> blocks, const TierReader& reader) = 0;
-  // Returns whether a block chosen for eviction should still be evicted. The answer may be no if
-  // the block has been accessed since it was chosen.
+  // Returns true if the eviction of this block should go ahead. A tier may cancel an eviction
+  // because the block has just been used.
   virtual bool evicts(TierRef) const { return true; }
-  // Erases a block and returns its length, or 0 if the block was not stored. Set `persisted` if the
-  // journal already covers the deletion, as it does for evicted blocks and cleared namespaces.
+  // Erases a block and returns its length, or 0 if it was not stored. Set `persisted` if the
+  // deletion needs no journal record of its own, as after an eviction or a namespace clear.
   virtual int64_t erase(TierRef ref, bool persisted) = 0;
 
   // status() must not block, because the caller may hold the node's mutex.
@@ -118,21 +119,21 @@ class Tier {
   // ---- for a tier that outlives a restart
   // Returns a nonzero id for each of the tier's disks.
   virtual std::vector<uint64_t> ids() const { return {}; }
-  // Records on each disk that the node has started. The masters use these records to detect a disk
-  // with outdated contents (values/disk_history.h).
+  // Writes a startup record to each disk. These records help the masters detect a disk with
+  // outdated contents (values/disk_history.h).
   virtual void begin_run() {}
   virtual void wait_run_durable(Nanos) {}
   virtual std::vector<DiskHistory> histories() const { return {}; }
-  // Saves the cluster's membership id on disk. After a restart, histories() returns that id.
+  // Saves the cluster's id on disk, so that the node remembers its cluster after a restart.
   virtual void remember_membership(uint64_t) {}
   enum class Change : uint8_t { kVersion, kTenant };
   virtual void persist(const Namespace&, Change) {}
   // Waits until all erasures so far would survive a restart. Returns false on timeout.
   virtual bool wait_durable(Nanos) { return true; }
-  // Brings the tier online. Its persistent pins are then restored in the background.
+  // Brings the tier online, and starts restoring its saved pins in the background.
   //
-  // In a cluster, a tier starts offline. It must first drop the blocks that clients removed while
-  // the node was down.
+  // In a cluster, clients may have removed blocks while this node was down. The tier stays offline
+  // until it has dropped those blocks.
   virtual void release() {}
   virtual bool held_back() const { return false; }
 };

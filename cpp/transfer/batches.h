@@ -19,8 +19,8 @@ namespace kvstore {
 
 using KeySpan = std::span<const BlockKey>;
 
-// A PutRequest describes the blocks to store. The first `skip` keys only identify the prompt's
-// earlier blocks, and the put carries no data for them.
+// A PutRequest describes the blocks to store. `keys` may begin with earlier blocks of the prompt,
+// for which no data is sent. `skip` is the number of those blocks.
 struct PutRequest {
   KeySpan keys;
   size_t skip = 0;
@@ -36,11 +36,11 @@ struct PutRequest {
   // A client may omit a prompt's first keys if the node already knows them. The node then sets this
   // field to the number of omitted keys (node/registered_prefixes.h).
   size_t omitted = 0;
-  // `after` is the id of the prompt prefix that this put extends. It defaults to prefix_id(). Pass
-  // zero if the node has none of the prefix.
+  // `after` identifies the stored prefix to which this put appends blocks. Zero means that the node
+  // has no such prefix. If it is unset, prefix_id() is used.
   std::optional<uint64_t> after{};
-  // `confirm` asks the master whether the blocks are really new. If it returns false, the put is
-  // cancelled before any data is sent. The callback may run while the node reserves space.
+  // This callback checks with the master that the blocks are new. It may run while the node
+  // reserves space. If it returns false, the put is cancelled and no data is sent.
   std::function<bool()> confirm{};
 
   bool is_confirmed() const { return !confirm || confirm(); }
@@ -73,13 +73,13 @@ struct GrantBatch {
   uint8_t replicas = 1;
   std::vector<Status> statuses;
   std::vector<Item> items;
-  // `skipped` holds the keys of the prompt's earlier blocks. Each retry of the put marks those
-  // blocks as recently used, so that the put does not evict its own prefix.
+  // `skipped` holds the keys of the prompt's earlier blocks. The put must not evict those blocks,
+  // so it marks them as recently used on every retry.
   std::vector<BlockKey> skipped;
   // If skipped[0] is block 5 of the prompt, `skipped_depth` is 5.
   size_t skipped_depth = 0;
-  // `put_at` is the time of the put (BatchClock). Unlike a last-access time, it is never backdated.
-  // The node uses it to tell whether a key was removed before or after the put.
+  // `put_at` is the BatchClock time of the put. It tells the node whether the put is newer than a
+  // removal of the same key, so it must never be backdated.
   uint64_t put_at = 0;
   uint32_t writing = 0;   // `writing` counts the writers that are filling the slots.
   bool given_up = false;  // If set, the put is aborted when its last writer finishes.
@@ -88,8 +88,8 @@ struct GrantBatch {
   uint64_t num_granted() const {
     return static_cast<uint64_t>(std::ranges::count(statuses, Status::kOk));
   }
-  // Returns how many blocks to commit, given the result of the write. A timeout keeps the blocks
-  // before the first incomplete one. Any other error keeps none.
+  // Returns how many blocks to commit. A successful write commits all of them, and a failed write
+  // none. The exception is a timeout, which commits the prefix that was fully written.
   size_t num_kept(Status written) const;
 };
 
@@ -100,7 +100,7 @@ struct Found {
   SlotId slot = kNoSlot;
   uint64_t generation = 0;
   uint64_t length = 0;
-  // `part_bytes` is the number of bytes that each checksum covers. The last one may cover fewer.
+  // The block has one checksum for every `part_bytes` bytes.
   uint64_t part_bytes = 0;
   std::span<const uint32_t> parts;  // `parts` holds the block's CRC32C checksums, in order.
   Extents extents;
@@ -114,7 +114,9 @@ enum class Released : uint8_t { kHeld, kRevoked };
 // A LeaseBatch holds the blocks that one lookup has leased. The list of blocks never changes.
 struct LeaseBatch {
   uint64_t id = 0;
-  Id ticket;  // The ticket lets another process use the lease. It is zero until requested.
+  // Another process can use these leases by presenting `ticket`. It is zero until the client asks
+  // for a ticket.
+  Id ticket;
   LeaseKind kind = LeaseKind::kCopying;
   Nanos deadline = kNever;
   std::vector<std::optional<Found>> items;

@@ -58,23 +58,22 @@ void add_units(size_t item, ByteRange range, uint64_t length, uint64_t part_byte
 
 enum class Direction { kWrite, kRead };
 
-// Pre-faults memory before a write. Reading is the faster way to do that: a read fault maps several
-// writable pages, while a write fault maps only one.
+// This function pre-faults memory by reading it. Writing would be slower, because a write fault
+// maps only one page, while a read fault maps several.
 void enter_by_reading(std::span<const uint8_t> memory) {
   for (size_t at = 0; at < memory.size(); at += kAroundBytes)
     static_cast<void>(*static_cast<const volatile uint8_t*>(&memory[at]));
 }
 
-// Prefetches the first cache lines of each page, which makes the hardware prefetcher read the rest.
-// This speeds up loads into a paged KV cache by over 10%. Prefetching an invalid address is
-// harmless.
+// Prefetches the start of each page, and leaves the rest to the CPU's own prefetcher. This makes
+// loading a paged KV cache over 10% faster. The range may safely include invalid addresses.
 [[gnu::always_inline]] inline void prefetch_page_starts(const uint8_t* memory, size_t bytes) {
   for (size_t page = 0; page < bytes; page += 4096) {
     for (size_t line = 0; line < 1536; line += 64) __builtin_prefetch(memory + page + line, 0, 2);
   }
 }
 
-// The Pieces class copies between the node's memory and the caller's, with no buffer in between.
+// This class copies data directly between the node's memory and the caller's buffer.
 template <Direction direction>
 class Pieces {
  public:
@@ -96,9 +95,9 @@ class Pieces {
   MemoryCursor theirs_;
 };
 
-// This class copies a block that has many tiny fragments, such as interleaved attention heads. It
-// works in address order, through a buffer that fits in the CPU cache. That is 1.4 times as fast as
-// copying one head at a time.
+// This class copies a block through a small staging buffer. It is used for blocks with many tiny
+// fragments, such as interleaved attention heads. Staging is 1.4 times as fast as copying one head
+// at a time.
 template <Direction direction>
 class Gathered {
  public:
@@ -113,7 +112,8 @@ class Gathered {
       if constexpr (direction == Direction::kWrite) {
         crc = copy_crc32c(crc, ours.data(), between, bytes);
       } else {
-        // The slot is read only once, so the caller gets exactly the bytes that were checksummed.
+        // Compute the checksum from our private copy, because the shared memory could change
+        // between two reads.
         std::memcpy(between, ours.data(), bytes);
         prefetch_page_starts(ours.data() + buffer_.size(), bytes);
         crc = crc32c(crc, between, bytes);
@@ -166,8 +166,8 @@ void copy_unit(uint8_t* base, std::span<const Extent> extents, const BlockMemory
   }
 }
 
-// Computes one checksum for every `part_bytes` bytes of the given range, and passes each to the
-// `per_part` callback. Where possible it computes three checksums at once, which is faster.
+// Splits a byte range into parts of `part_bytes`, and passes each part's checksum to `per_part`.
+// For speed, it works on three parts at a time.
 template <class PerPart>
 void checksum_unit(uint8_t* base, std::span<const Extent> extents, const Unit& unit,
                    uint64_t part_bytes, PerPart&& per_part) {
@@ -200,8 +200,8 @@ bool is_short(std::span<const Unit> units) {
   return bytes < kAloneBytes;
 }
 
-// Hands work to the copy threads in batches of about kBatchBytes. Without batching, scheduling
-// overhead adds 50% to the cost of copying a 4 KiB block.
+// Runs copy tasks on the thread pool, in batches of about kBatchBytes. Without batching, a 4 KiB
+// block would cost 50% more to copy.
 void run_in_batches(Copier& copier, std::span<Unit> units, uint64_t bytes,
                     const std::function<void(std::span<Unit>)>& work) {
   const size_t step =
@@ -266,8 +266,7 @@ Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, Grant
       ended.store(early);
       return;
     }
-    // Loads have priority over saves. If a load is pending, leave the copy threads to it. The loop
-    // below retries this batch later.
+    // Loading KV blocks is more urgent than saving them. If a load is waiting, postpone this batch.
     if (limits.must_yield()) return;
     for (const Unit& unit : batch.subspan(1))
       __builtin_prefetch(segment + grants.items[unit.item].taken.extents.front().offset);
@@ -295,7 +294,7 @@ GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& lease
   uint64_t bytes = 0;
   for (size_t i = 0; i < blocks.size(); ++i) {
     const std::optional<Found>& found = leases.items[first + i];
-    if (!found) continue;  // A block without a lease is reported as a miss.
+    if (!found) continue;  // The block was not found, so its status stays kMiss.
     outcome.statuses[i] = Status::kOk;
     outcome.bytes[i] = range.size(found->length);
     if (at + outcome.bytes[i] > blocks[i].bytes() && !outcome.too_small)
@@ -349,8 +348,8 @@ GetOutcome read_range(const LeaseBatch& leases, const Memories& blocks, ByteRang
   if (range.stride == 0 || gpu_of(blocks) != nullptr ||
       (strides && std::ranges::none_of(leases.items, cut)))
     return read(0, blocks, range);
-  // Either `read` does not support strides, or the requested slices do not line up with the
-  // checksums. Read whole blocks into a scratch buffer, and copy the slices from there.
+  // This strided range cannot be read and verified directly. Read whole blocks into a scratch
+  // buffer, and copy the requested slices from there.
   GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);
   outcome.too_small = find_too_small(leases, 0, blocks, range);
   if (outcome.too_small) return outcome;

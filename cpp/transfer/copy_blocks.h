@@ -10,8 +10,8 @@
 
 namespace kvstore {
 
-// Copies a byte range of each block into its reserved slot, and stores the checksums in `grants`.
-// The data starts at offset `at` of each source buffer. Returns kOk, kTimedOut or kCancelled.
+// Copies a byte range of each block into the node's memory, and stores the checksums in `grants`.
+// `at` is the starting offset in each source buffer. Returns kOk, kTimedOut or kCancelled.
 // REQUIRES: `grants` includes the location of each slot in `segment`.
 Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                     const Memories& blocks, ByteRange range, const CallLimits& limits,
@@ -20,15 +20,16 @@ Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, Grant
 // Copies a byte range of each leased block to the caller's buffers, and verifies the checksums. It
 // starts at leases.items[first]. If a block fails, its buffer is zeroed.
 //
-// REQUIRES: `range` starts and ends on checksum boundaries.
+// REQUIRES: `range` covers only whole parts. A part is a piece of a block with its own checksum.
 //
-// The node might reuse a block's memory during the read. The caller must prevent or detect that.
+// This function does not stop the node from reusing a block's memory during the copy. The caller
+// must prevent or detect such reuse.
 GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& leases, size_t first,
                        const Memories& blocks, ByteRange range, const CallLimits& limits,
                        uint64_t at = 0, const std::vector<bool>& done = {});
 
-// Computes and records the checksums of blocks that a GPU has written. The `some` argument lists
-// the block indices.
+// Computes the checksums of blocks that a GPU has written, and stores them in `grants`. `some`
+// holds the indices of those blocks.
 void checksum_slots(uint8_t* segment, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                     std::span<const size_t> some, ByteRange range);
 // Verifies a byte range of the given blocks, and returns the indices of the corrupt ones. If the
@@ -37,8 +38,8 @@ std::vector<size_t> find_corrupt(uint8_t* segment, Copier& copier,
                                  std::span<const std::optional<Found>> items,
                                  std::span<const size_t> some, ByteRange range);
 
-// A ReadLeased callback copies a byte range of leased blocks to the caller's buffers. If the
-// buffers are on a GPU, it must accept any strided range.
+// This callback copies a byte range of each leased block to the caller's buffers. For GPU buffers,
+// the callback must support all strided ranges.
 using ReadLeased = std::function<GetOutcome(size_t first, const Memories& blocks, ByteRange)>;
 // Reads a byte range of every leased block through the `read` callback. The range may be strided,
 // for example 1 KiB out of every 4 KiB. Set `strides` if the callback supports such ranges.
