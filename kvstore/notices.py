@@ -31,7 +31,7 @@ def follow_notices() -> None:
 
 def _follow() -> None:
     while True:
-        # A daemon thread must not be blocked in C++ when Python exits, so this thread polls.
+        # Poll for messages. Blocking in C++ is unsafe for a daemon thread when Python exits.
         time.sleep(POLL_S)
         log_notices()
 

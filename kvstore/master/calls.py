@@ -111,8 +111,8 @@ class Calls:
         changes, _ = self._master.revocations()
 
         def behind() -> list[tuple[Node, bool]]:
-            """Returns the nodes that have not confirmed the token revocation. Each comes with a
-            flag that says whether the node supports revocation.
+            """Returns the nodes that have not confirmed the token revocation. Each node is paired
+            with a flag, which is False if the node is too old to revoke tokens.
             """
             return [
                 (node, node.revocations_seen is not None)
@@ -132,8 +132,8 @@ class Calls:
         return {"generation": generation, "behind": reasons, "settled": self._master.settled()}
 
     async def _generation(self, tenant: str, least: int) -> dict[str, int]:
-        """Returns how many times a tenant's token has been revoked. Waits until the count reaches
-        `least`, because a revocation made at another master takes time to arrive.
+        """Returns how many times a tenant's token has been revoked. Another master may have just
+        revoked it, so this method waits until the count reaches `least`.
         """
 
         def reached() -> bool:
@@ -146,8 +146,8 @@ class Calls:
         return {"generation": self._master.generation(tenant) or 0}
 
     async def _forget(self, address: str) -> dict[str, int]:
-        """Removes a stopped node from the cluster. To be sure that the node has stopped, this first
-        waits for it to time out. Raises InvalidArgument if the node keeps reporting.
+        """Waits for a stopped node to time out, and then removes it from the cluster. Raises
+        InvalidArgument if the node is still running.
         """
 
         def named() -> list[Node]:

@@ -64,7 +64,7 @@ class Certificates:
     def _check(self) -> None:
         """Validates the TLS files with `ssl`, because gRPC returns no error for unusable files."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        # Accept weak keys too, because this check is only about whether the files can be loaded.
+        # This method checks only that the TLS files can be loaded, so it allows weak keys.
         context.set_ciphers("DEFAULT:@SECLEVEL=0")
         try:
             context.load_cert_chain(self._cert, self._key, password="")

@@ -31,10 +31,10 @@ class Node:
     reported_s: float  # `reported_s` is the monotonic time of the node's last report.
     suspect: bool
     slow: bool  # A node is marked slow if clients have recently avoided it.
-    # `revocations_seen` says which version of the list of revoked tokens the node has applied.
-    # `revocations_seen` is None for nodes before release 0.3, which cannot revoke tokens.
+    # `revocations_seen` tells how up to date the node's list of revoked tokens is.
+    # A node older than release 0.3 cannot revoke tokens, so its `revocations_seen` is None.
     revocations_seen: int | None
-    # `state` has all the node's fields from the C++ master, including its pool statistics.
+    # `state` holds everything that the master knows about the node, such as its memory usage.
     state: dict[str, Any]
 
 

@@ -44,7 +44,8 @@ from kvstore.master.state import VERSION_MAX, Quota, StateFull, StateUnavailable
 
 # etcd allows 128 operations per transaction, so a long list of writes is sent in batches.
 WRITES_MAX: Final = 100
-# A batch of writes can exceed this size by 0.5 MiB. The total must fit etcd's 1.5 MiB limit.
+# A batch of writes is sent to etcd as soon as it reaches this size.
+# One write can add 0.5 MiB to a batch, and etcd rejects batches over 1.5 MiB.
 WRITE_BYTES: Final = 256 << 10
 
 
@@ -56,18 +57,18 @@ class EtcdState:
         self._prefix, self._name = prefix.rstrip("/") + "/", name
         self._lease = ""
         self._revision = 0
-        # `_writes` is the (create_revision, version) of etcd's "writes" key at the last sync.
+        # `_writes` helps to detect data loss. It is (create_revision, version) of an etcd key.
         self._writes = (0, 0)
         self._restores = 0
         self._membership: dict[str, bytes] = {}
         # This counter is also stored in etcd. A lower value there means that etcd has lost data.
         self._membership_writes = 0
-        # These flags are set when etcd loses data. `sync` reports and clears them.
+        # These flags are set when etcd loses data. They are cleared after `sync` has returned them.
         self._rewound = self._older = False
         self._refusal = ""  # If etcd is full and rejects a write, `_refusal` has the error.
-        # `_published` is the (lease, node count) last written to etcd, to avoid repeated writes.
+        # `_published` remembers the lease and node count sent to etcd, so they are not sent twice.
         self._published = ("", 0)
-        # `_level_ns` is when this master last saw at least as many nodes as every other master.
+        # `_level_ns` is used to measure how long this master has seen fewer nodes than another.
         self._level_ns = time.monotonic_ns()
         self._address, self._strike_off_s = "", 0.0
         # `_introduced` is what this master last wrote to etcd about itself, such as its release.
@@ -75,13 +76,15 @@ class EtcdState:
         self._silent_since_s: dict[str, float] = {}
 
     def introduce(self, address: str, strike_off_s: float) -> None:
-        """Sets this master's address in the list of masters. An unresponsive master is removed from
-        that list after `strike_off_s`.
+        """Sets the address under which this master is listed in etcd. `strike_off_s` is how long a
+        dead master stays in that list.
         """
         self._address, self._strike_off_s = address, strike_off_s
 
     def sync(self, nodes: int) -> Synced:
-        """Renews the etcd lease, reads the state, and runs for leader if there is none."""
+        """Renews the etcd lease and reads the state. If there is no leader, this master tries to
+        become the leader.
+        """
         try:
             return self._sync(nodes)
         except (KeyError, TypeError, ValueError) as error:
@@ -120,7 +123,8 @@ class EtcdState:
         if not writes:
             with self._unless_full():
                 self._post("kv/txn", {"success": [self._count_write()]})
-        # Each master publishes how many nodes it sees. If etcd is full, those numbers are stale.
+        # Check whether another master sees more nodes than this one.
+        # When etcd is full, the masters cannot update their node counts, so ignore those counts.
         if self._refusal or all(int(_value_in(kv)) <= nodes for kv in masters):
             self._level_ns = began
         behind = began - self._level_ns > int(_core.timing_s("etcd_behind") * 1e9)
@@ -187,7 +191,7 @@ class EtcdState:
             role = "leader" if leader and leader[0].get("lease") == lease else "standby"
             behind = not self._refusal and heard[lease] < max(heard.values())
             others.append(MasterStatus(address, version, role, behind))
-        # A dead master is reported as missing only until another master replaces it.
+        # Report each dead master as missing, unless a new master has taken its place.
         saw = {at: of.get("masters", 0) for at, of in records.items() if of["lease"] not in heard}
         silent = sorted(saw, key=lambda at: (-saw[at], at))
         missed = silent[: max([running, *saw.values()]) - running]
@@ -206,8 +210,8 @@ class EtcdState:
 
         Returns False if etcd has lost data. The caller must then reread the whole membership.
         """
-        # A rollback lowers etcd's main write counter, but new writes could hide that drop.
-        # Membership writes therefore have a counter of their own.
+        # etcd counts the membership writes. If that count drops, etcd was rolled back.
+        # Membership writes are counted separately, so that unrelated writes cannot hide a rollback.
         count = int(writes[0]["version"]) if writes else 0
         rewound, self._membership_writes = count < self._membership_writes, count
         known = self._membership | {self._name_in(kv, "roster"): _value_in(kv) for kv in changed}
@@ -220,8 +224,9 @@ class EtcdState:
     def _notice_restore(self, revision: int, writes: Any, restores: int) -> bool:
         """Returns whether etcd was restored from a backup or recreated since the last sync.
 
-        etcd's revision is not a reliable sign, because it can be higher after a restore. The
-        masters therefore keep two counters of their own in etcd, `writes` and `restores`:
+        The masters detect a restore with two counters that they keep in etcd, `writes` and
+        `restores`. They cannot rely on etcd's own revision number, because a restore does not
+        always lower it. Here is an example:
 
         1. Masters A and B have both seen writes=9.
         2. etcd is restored from a backup with writes=5.
@@ -270,13 +275,13 @@ class EtcdState:
 
     def _raise(self, name: str, number: int) -> None:
         line = {"key": self._key(name), "value": _encoded(f"{number:010}")}
-        # Write unless the stored number is higher. A "LESS" test would fail if the key is missing.
+        # Write when this comparison is false: the stored number is either missing or not higher.
         higher = {**line, "target": "VALUE", "result": "GREATER"}
         writes = [{"request_put": line}, self._count_write()]
         self._post("kv/txn", {"compare": [higher], "failure": writes})
 
     def put_quota(self, tenant: str, quota: Quota) -> None:
-        """Stores a tenant's quota in etcd, or deletes it if it sets no limit."""
+        """Stores a tenant's quota in etcd. An unlimited quota is deleted instead."""
         key = self._key(f"quotas/{tenant}")
         write = {"request_put": {"key": key, "value": _encoded(json.dumps(asdict(quota)))}}
         if quota == Quota():

@@ -21,27 +21,27 @@ from kvstore.daemon.health import (
 )
 from kvstore.master.leadership import Leadership
 
-# After a dead node is dropped from the cluster, the health report warns about it for LOST_S.
+# The health report warns about a lost node for this many seconds after the node is dropped.
 LOST_S: Final = 3600.0
-# The masters' timers differ slightly, so a node counts as timed out after 90% of the timeout.
+# Each master times a silent node with its own timer, so allow a 10% margin on the timeout.
 _NEARLY: Final = 0.9
 
 
 class Losses:
-    """Counts the nodes that timed out of the cluster and have not been replaced. Nodes that were
-    removed on purpose are not counted.
+    """Counts the lost nodes that have not been replaced. A node is lost if the master dropped it
+    for being silent too long. Nodes that were removed on purpose do not count.
     """
 
     def __init__(self, strike_off_s: float) -> None:
         self._strike_off_s = strike_off_s
         self._joined_s: dict[str, float] = {}
-        # Both dicts store when a node last reported, and how many nodes were running at that time.
+        # These dicts map a node's address to (time of its last report, cluster size at that time).
         self._silent: dict[str, tuple[float, int]] = {}
         self._lost: dict[str, tuple[float, int]] = {}
 
     def count(self, nodes: list[dict[str, Any]], now: float) -> int:
-        """Returns how many nodes have timed out of the cluster and have not been replaced. `nodes`
-        lists the current members.
+        """Returns how many nodes were lost and have not been replaced. `nodes` lists the cluster's
+        current members.
         """
         heard = {of["address"]: of["reported_s"] for of in nodes}
         up = {of["address"] for of in nodes if not (of["suspect"] or of["absent"])}
@@ -90,7 +90,7 @@ class HealthWatch:
         return nodes
 
     def masters(self) -> list[MasterStatus]:
-        """Returns the status of this master, and of the others while etcd is reachable."""
+        """Returns the status of all masters, or of just this one if etcd is unreachable."""
         state, role = self._leadership, "leader" if self._master.leadership()[1] else "standby"
         own = MasterStatus(self._address, __version__, role, state.behind, not state.trouble)
         return sorted([own, *state.other_masters], key=lambda each: each.address)

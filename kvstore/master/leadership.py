@@ -24,8 +24,10 @@ T = TypeVar("T")
 
 
 class Leadership:
-    """Keeps a master in sync with its persistent state. If `state` is None, the master is always
-    the leader, has no quotas, and learns namespace versions from the nodes.
+    """Keeps a master in sync with etcd or its state file.
+
+    If the master has neither, `state` is None. Such a master is always the leader, has no quotas,
+    and learns namespace versions from the nodes.
     """
 
     def __init__(self, state: State | None, master: _core.Master, log: Log) -> None:
@@ -102,7 +104,7 @@ class Leadership:
                 raise InvalidArgument("the namespace has no versions left")
             if state is not None:
                 await self._wait_for(state.put_version, namespace, version)
-                # A node may have just rejoined with the old version, so refresh the list of nodes.
+                # Refresh the node list. A node may have just rejoined and missed this invalidation.
                 await self._sync(state)
             self._master.raise_version(namespace, version)
         return version
@@ -148,20 +150,21 @@ class Leadership:
         return self._state
 
     def _check_available(self) -> None:
-        """Raises StateUnavailable if the last sync failed. The next sync might hang, so the caller
-        should try another master.
+        """Raises StateUnavailable if the last sync with storage failed. The client can then try
+        another master, instead of waiting for storage that may hang.
         """
         if self.trouble:
             raise StateUnavailable(self.trouble)
 
     async def _sync(self, state: State) -> None:
         """Syncs once with etcd or the state file."""
-        # Each namespace update is fetched from etcd only once, so a cancelled sync could lose it.
+        # Shield the sync from cancellation, or the namespace updates that it fetched could be lost.
         await asyncio.shield(self._write_and_read(state))
 
     async def _write_and_read(self, state: State) -> None:
-        """Writes pending membership changes to storage, then reads the stored state. Reading also
-        renews this master's leadership, so the read happens even if the write fails.
+        """Writes pending membership changes to storage, and then reads the stored state.
+
+        The read happens even if the write fails, because the read renews this master's leadership.
         """
         ticket, writes = self._master.take_membership_writes()
         try:
@@ -222,8 +225,8 @@ class Leadership:
         return "another master hears more of the nodes" if self.behind else ""
 
     async def _store_versions_of_nodes(self, state: State) -> None:
-        """Stores the namespace versions that nodes have reported. A node's version can be newer
-        than the master's, because clients can clear a namespace directly on a node.
+        """Stores any new namespace versions that nodes have reported. A node gets a new version
+        when a client clears a namespace directly on that node.
         """
         seen, versions = self._master.changed_versions(self._changes_seen)
         for namespace, version in versions.items():
@@ -232,8 +235,8 @@ class Leadership:
         self._changes_seen = seen
 
     async def _store_lost_generations(self, state: State) -> None:
-        """Rewrites any token revocations that the state store has lost. They are recovered from the
-        memory of this master and of the nodes.
+        """Restores any token revocations that are missing from storage. This master and the nodes
+        still have them in memory.
         """
         for tenant, generation in self._master.revocations()[1].items():
             if generation > self._generations.get(tenant, 0):
@@ -269,7 +272,7 @@ def _lost_quotas(known: dict[str, Quota], synced: Synced) -> dict[str, Quota]:
     """Returns the quotas to write back after etcd has lost data. `known` has the quotas that this
     master remembers.
     """
-    # Another master may have repaired etcd already, so add only the quotas that are missing.
+    # Another master may have restored the quotas in etcd already. Add only the missing ones.
     if not synced.older:
         return {name: quota for name, quota in known.items() if name not in synced.quotas}
     wanted = dict.fromkeys(synced.quotas, Quota()) | known

@@ -246,7 +246,7 @@ async def _run(
             log.write("warning", "node struck off", {"node": number, "address": address})
         watch.tick()
         log.write_events(())
-        # Wait until all nodes have reported, or the charts would show a false spike.
+        # Start the charts after all nodes have reported. A late node would look like a spike.
         if options.metrics is not None and not service.unready():
             history.tick(traffic)
 
@@ -325,7 +325,7 @@ async def _until_stopped(tick: Callable[[], None], until_eof: bool) -> None:
         try:
             loop.add_reader(STDIN, _look_for_eof, stopping)
         except PermissionError:
-            # epoll rejects /dev/null and regular files, so such a stdin counts as closed.
+            # stdin is /dev/null or a regular file, which epoll cannot watch. Treat it as closed.
             stopping.set()
     while not stopping.is_set():
         tick()
@@ -352,7 +352,7 @@ async def _serve_grpc(
         interceptors=checks,
         options=[
             ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-            # With SO_REUSEPORT, a second master could silently bind the same port.
+            # Disable SO_REUSEPORT, so that a second master cannot bind the same port.
             ("grpc.so_reuseport", 0),
         ],
     )

@@ -18,7 +18,7 @@ class RisingCounters:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        # `_last` maps each counter to (real value, value shown to Prometheus) at the last scrape.
+        # `_last` holds each counter's real value and exported value from the previous scrape.
         self._last: dict[tuple[str, ...], tuple[float, float]] = {}
 
     def adjust(self, families: Iterable[Any]) -> list[Any]:

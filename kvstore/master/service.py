@@ -26,13 +26,14 @@ from kvstore.types import KEY_BYTES
 
 KEYS_MAX: Final = 65536
 REPLICAS_MAX: Final = 64
-ANSWER_S: Final = 0.1  # This much of a gRPC call's timeout is reserved for sending the reply.
+# The master reserves the last 0.1 s of a gRPC call's timeout for sending the reply.
+ANSWER_S: Final = 0.1
 POLL_S: Final = 0.02
 Context: TypeAlias = Any  # This alias stands for grpc.aio.ServicerContext, which is untyped.
 
 
 class Service(pb_grpc.MasterServicer):
-    """Implements the master's gRPC methods. `figures` may be called from any thread."""
+    """Implements the master's gRPC API. Any thread may call the `figures` method."""
 
     def __init__(self, master: _core.Master, tenants: Tenants) -> None:
         self._master, self._tenants = master, tenants
@@ -155,7 +156,9 @@ class Service(pb_grpc.MasterServicer):
         )
 
     async def ClearNamespace(self, request: Any, context: Context) -> Any:
-        """Removes a namespace's blocks from all nodes. Offline nodes do so when they return."""
+        """Removes a namespace's blocks from all nodes. An offline node removes its blocks when it
+        comes back.
+        """
         within_s = (context.time_remaining() or _core.timing_s("admin_clear")) - ANSWER_S
         try:
             version, behind = await self._tenants.clear(request.id, CALLER.get(), within_s)

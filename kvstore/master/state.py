@@ -52,18 +52,18 @@ class Quota:
 class Synced:
     """The result of reading the persistent state. Times are nanoseconds on the monotonic clock."""
 
-    # `versions` maps namespaces to their versions. Unchanged namespaces may be left out.
+    # `versions` maps each namespace to its version. Unchanged versions can be omitted.
     versions: dict[bytes, int]
     quotas: dict[str, Quota]
-    # `generations` says how often each tenant's token was revoked. Counts of 0 are left out.
+    # `generations` counts each tenant's token revocations. Tenants without any are omitted.
     generations: dict[str, int]
     term: int = 0
     leads_until: int = FOR_EVER
-    # The master may trust `versions` until this time.
+    # The namespace versions from this sync are valid until this time.
     holds_until: int = FOR_EVER
     whole: bool = True  # If `whole` is set, `versions` contains every stored namespace version.
     rewound: bool = False  # `rewound` means that etcd has lost data since the last sync.
-    # `older` means that etcd was rolled back. This master must then restore the quotas from memory.
+    # `older` means that etcd's data is older than ours, so we must write our quotas back to etcd.
     older: bool = False
     behind: bool = False  # `behind` means that another master keeps seeing more nodes than we do.
     # `roster` is the cluster's whole stored membership, not just the changes since the last sync.
@@ -85,7 +85,7 @@ class State(Protocol):
         """Stores a namespace's version, unless a higher one is already stored."""
 
     def put_quota(self, tenant: str, quota: Quota) -> None:
-        """Stores a tenant's quota, or deletes it if it sets no limit."""
+        """Stores a tenant's quota. An unlimited quota is deleted instead."""
 
     def put_generation(self, tenant: str, generation: int) -> None:
         """Stores `generation`, the number of times that a tenant's token has been revoked. Tokens
@@ -103,8 +103,8 @@ class FileState:
     """Keeps a master's state in a JSON file, which is created if missing. Raises InvalidArgument if
     the file is unusable.
 
-    While this object lives, it locks PATH.lock, so that two masters cannot overwrite each other's
-    changes. The state file itself cannot be locked, because each write replaces it.
+    A lock keeps two masters from using the same state file. Each write replaces the state file, so
+    the lock is on a separate file, PATH.lock. The lock is held for this object's lifetime.
     """
 
     def __init__(self, path: Path) -> None:
@@ -169,7 +169,7 @@ class FileState:
             self._write(replace(self._state, versions={**self._state.versions, namespace: version}))
 
     def put_quota(self, tenant: str, quota: Quota) -> None:
-        """Writes a tenant's quota to the file, or deletes it if it sets no limit."""
+        """Writes a tenant's quota to the file. An unlimited quota is deleted instead."""
         quotas = {**self._state.quotas, tenant: quota}
         bounded = {name: of for name, of in quotas.items() if of != Quota()}
         self._write(replace(self._state, quotas=bounded))
@@ -186,7 +186,7 @@ class FileState:
         self._write(replace(self._state, roster=roster))
 
     def close(self) -> None:
-        """Does nothing. The file lock is kept, because a write may still be in progress."""
+        """Deliberately leaves the state file locked, because a write may still be in progress."""
 
 
 def _read(stored: Any) -> Synced:

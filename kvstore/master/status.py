@@ -65,10 +65,11 @@ class Sample(NamedTuple):
     time_s: float
     tokens: float
     saved_tokens: float
-    prompt_tokens: Mapping[str, int]  # The keys are "engine", "store" and "computed".
+    # Prompt tokens are counted by where their KV came from: "engine", "store" or "computed".
+    prompt_tokens: Mapping[str, int]
     read_bytes: float
     put_bytes: float
-    # `age_s` is how long an unused block stays cached. It is the minimum over all full nodes.
+    # `age_s` is how long an unused block stays cached on the node that evicts soonest.
     age_s: float | None
     matches: Sequence[int]  # `matches` is a histogram of the latency of prefix lookups.
 
@@ -81,7 +82,7 @@ class History:
         self.samples: deque[Sample] = deque(maxlen=SAMPLES)
 
     def tick(self, read: Callable[[float], Sample]) -> None:
-        """Appends a sample from `read` if SAMPLE_S has passed since the previous one."""
+        """Calls `read` to take a new sample, at most once every SAMPLE_S seconds."""
         now = time.monotonic()
         if not self.samples or now - self.samples[-1].time_s >= SAMPLE_S:
             self.samples.append(read(now))
@@ -123,7 +124,7 @@ def _health_header(problems: Sequence[Problem]) -> str:
 
 
 def _unbroken(text: str) -> str:
-    """Escapes text, and keeps browsers from breaking host names and flags at their hyphens."""
+    """Escapes text for HTML, and prevents line breaks inside hyphenated words."""
     words = escape(text).split(" ")
     return " ".join(f"<span>{word}</span>" if "-" in word else word for word in words)
 
@@ -310,7 +311,8 @@ def _charts(samples: deque[Sample]) -> str:
     ) -> str:
         """Renders one chart, with the latest values in its caption.
 
-        `scale` is either a fixed y axis, or the number base (2 or 10) for an automatic axis.
+        `scale` sets the y axis. Pass an Axis for a fixed range. For an automatic range, pass 10 to
+        get decimal ticks or 2 to get binary ticks.
         """
         if not any(series.values()):
             return f"<figure><figcaption>{title}: none so far</figcaption></figure>"
@@ -361,8 +363,8 @@ def _shares(earlier: Sample, later: Sample) -> dict[str, float]:
 
 
 def _latency_s(earlier: Sample, later: Sample, share: float) -> float:
-    """Returns a quantile of the prefix match latency for the period from `earlier` to `later`.
-    `share` is 0.99 for p99. The result is rounded up to a histogram bucket's bound.
+    """Returns a quantile of the prefix lookup latency between two samples. For p99, pass
+    `share=0.99`. The result is rounded up, because it comes from a histogram.
     """
     sums = list(accumulate(b - a for a, b in zip(earlier.matches, later.matches, strict=True)))
     bucket = next(at for at, count in enumerate(sums) if count >= share * sums[-1])

@@ -26,7 +26,7 @@ COUNTS: Final = (
     *("blocks", "dram_bytes", "ssd_bytes", "pinned_bytes"),
     *("requested", "hits", "read_bytes", "put_bytes"),
 )
-# The gRPC API has fields only for `COUNTS`, so other counters must be added here.
+# Add new counters to `SUMS`. A counter in `COUNTS` would need its own field in the gRPC API.
 SUMS: Final = (*COUNTS, "dram_evictions", "ssd_evictions")
 
 

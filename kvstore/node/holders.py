@@ -54,10 +54,10 @@ class Holder(Protocol):
 
 
 def holder_at(place: str, environment: Mapping[str, str]) -> Holder:
-    """Returns a client for the process that keeps the DRAM pool alive while the node restarts.
+    """Returns a client for the holder, a process that keeps a restarting node's DRAM pool alive.
 
-    `place` is either "systemd" or the socket path of `kvstore hold`. With "systemd", the unit must
-    have an fd store, or InvalidArgument is raised.
+    `place` is either "systemd" or the socket path of `kvstore hold`. Raises InvalidArgument if
+    `place` is "systemd" and the unit has no fd store.
     """
     return _Systemd(environment) if place == SYSTEMD else _Process(place)
 
@@ -131,7 +131,7 @@ class _Systemd:
 
     def claim(self) -> list[int]:
         found = {name: _FIRST_PASSED + i for i, name in enumerate(self._passed) if name in _NAMES}
-        # Remove the pool from systemd's fd store, so that its memory is freed if this node crashes.
+        # Make systemd drop its reference to the DRAM pool, so that a node crash frees the memory.
         for name in found:
             notify(self._address, f"FDSTOREREMOVE=1\nFDNAME={name}")
         self._wait_until_read()

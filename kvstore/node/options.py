@@ -168,7 +168,9 @@ class NodeOptions:
 
 
 def numa_cpus(number: int, nodes: Path = Path("/sys/devices/system/node")) -> set[int]:
-    """Returns the CPUs of a NUMA node that this process may use. Raises InvalidArgument."""
+    """Returns the CPUs that this process may use on the given NUMA node. Raises InvalidArgument if
+    there are none.
+    """
     known = sorted(int(path.name[4:]) for path in nodes.glob("node[0-9]*"))
     if number not in known:
         there = ", ".join(map(str, known)) or "none that this system names"

@@ -50,10 +50,10 @@ if TYPE_CHECKING:
 SOCKET_PATH_MAX: Final = 107  # Linux allows at most 107 bytes in a unix socket's path.
 LOCK_TIMEOUT_S: Final = 5.0
 SOCKET_TIMEOUT_S: Final = 1.0
-# A stopping node may spend this fraction of its shutdown timeout on moving blocks to other nodes.
+# A stopping node moves its blocks to other nodes. This may take up to 90% of the shutdown timeout.
 DRAIN_SHARE: Final = 0.9
 EXIT_STOPPED: Final = 0
-# A second signal within this time is ignored, because timeout(1) delivers its signal twice.
+# timeout(1) sends its signal twice, so two signals within this many seconds count as one.
 ECHO_S = 0.5
 EXIT_CUT_SHORT: Final = 1
 STDIN: Final = 0
@@ -68,8 +68,8 @@ def run_node(
     err: TextIO,
     until_eof: bool = False,
 ) -> int:
-    """Runs a node until SIGTERM or SIGINT, or until stdin closes if `until_eof` is set. Returns the
-    exit code. A second signal exits the process immediately.
+    """Runs a node until it receives SIGTERM or SIGINT, and returns the exit code. A second signal
+    ends the process immediately. If `until_eof` is set, the node also stops when stdin closes.
 
     Once the node is listening, its addresses are printed to `out`, one per line.
 
@@ -108,18 +108,18 @@ def run_node(
         if_start_fails.callback(server.stop, 0)
         if holder and claimed:
             if_start_fails.callback(node.begin_keeping_pool)
-        # The slice drops the unix socket, which the server lists after its TCP addresses.
+        # Keep only the TCP addresses. The server lists them first, before its unix socket.
         addresses = server.addresses()[: len(options.listen)]
         _log_listening(node, server, options, addresses, path, log)
         with _monitoring(node, server, options, log):
             print(*(addresses or [path]), sep="\n", file=out, flush=True)
             _join_masters(server, token, options)
             if_start_fails.pop_all()
-            # With --stop-on-eof the node is a subprocess, so only its parent notifies systemd.
+            # With --stop-on-eof, the node runs as a child process. Its parent notifies systemd.
             if not until_eof:
                 notify_ready(environment, log)
             reason = _serve(node, server, log, signals, until_eof)
-        # An outdated disk may hold deleted blocks. If there is one, do not drain or keep the pool.
+        # If a disk is outdated, a drain or a warm restart could bring deleted blocks back.
         outdated = [node.ssd_folders()[disk] for disk in server.outdated_disks()]
         stays = reason == "SIGTERM" and not outdated and not server.pool_state()["draining"]
         holder = holder if holder and stays and _reach(holder, options, log) else None
@@ -220,7 +220,7 @@ def _raise_if_failed(node: _core.Node, outdated: list[str]) -> None:
 def _set_oom_score(adjustment: int, log: Log) -> None:
     """Sets oom_score_adj, so that the OOM killer picks this node before an inference engine.
 
-    Otherwise it would pick the engine, whose memory usage includes the node's shared DRAM pool.
+    The engine maps the node's DRAM pool, so the kernel would otherwise kill the engine first.
     """
     try:
         Path("/proc/self/oom_score_adj").write_text(str(adjustment))
@@ -284,7 +284,7 @@ def _listen(
 
 @contextmanager
 def stop_signals() -> Iterator[int]:
-    """Yields a file descriptor from which each SIGTERM or SIGINT can be read as one byte."""
+    """Yields the read end of a pipe. Each SIGTERM or SIGINT writes one byte to that pipe."""
     read, write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     numbers = (signal.SIGTERM, signal.SIGINT)
     before = {number: signal.signal(number, lambda *_: None) for number in numbers}
@@ -327,9 +327,11 @@ def _stop(
     *,
     drains: bool,
 ) -> bool:
-    """Shuts the node down: drains it if `drains` is set, finishes running requests, and writes DRAM
-    to the SSD tier if there is one. Returns whether all requests finished in time. A second signal
-    exits the process immediately.
+    """Shuts the node down, and returns whether its running requests finished in time.
+
+    If `drains` is set, the node first moves its blocks to other nodes. It then finishes its
+    requests, and flushes DRAM to the SSD tier if it has one. Another stop signal during the
+    shutdown ends the process immediately.
     """
     done = os.eventfd(0, os.EFD_CLOEXEC)
     outcome: list[bool | BaseException] = []
@@ -436,8 +438,8 @@ def _hand_over(node: _core.Node, holder: Holder, options: NodeOptions, log: Log)
 
 @contextmanager
 def _open_to_group(options: NodeOptions) -> Iterator[None]:
-    """Lets users in the same unix group connect to the node's socket, by relaxing the umask. This
-    happens only if the node requires a token from its clients.
+    """If the node requires a token, relaxes the umask so that users in the node's unix group can
+    connect to its socket.
     """
     before = os.umask(0o077)
     os.umask(before if options.token_file is None else before & ~stat.S_IRWXG)
@@ -449,9 +451,11 @@ def _open_to_group(options: NodeOptions) -> Iterator[None]:
 
 @contextmanager
 def _socket_path(options: NodeOptions, environment: Mapping[str, str], log: Log) -> Iterator[str]:
-    """Removes stale sockets and yields the unix socket path to listen on, or "" if disabled.
+    """Removes stale unix sockets, and yields the path for this node's socket. The path is "" if the
+    socket is disabled.
 
-    The default socket folder stays locked until the caller is listening, to prevent this race:
+    The default socket folder stays locked until this node is listening. Without the lock, two nodes
+    that start together could race:
 
     1. Node A binds its socket, but has not called listen() yet.
     2. Node B probes that socket, and the connection is refused.
@@ -531,7 +535,7 @@ def make_free(
     """Removes a stale socket at `path`. Raises CannotListen for a live socket or any other file."""
     try:
         mode = path.lstat().st_mode
-    except OSError:  # Either the path is free, or bind() will report the error later.
+    except OSError:  # The path probably does not exist. bind() will report any other problem.
         return
     if not stat.S_ISSOCK(mode):
         raise CannotListen(f"{path} exists and is no socket; remove it, or name another path")

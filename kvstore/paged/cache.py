@@ -38,7 +38,7 @@ from kvstore.types import GetResult, PutResult, Status
 _log = logging.getLogger("kvstore")
 _AXES = "page, K | V, head, token, element"
 _AXES_OF_PAIR = "page, head, token, element"
-# A `_Resolved` is (binary keys, namespace version, the original keys if they were strings).
+# A `_Resolved` holds a call's keys as (binary keys, namespace version, string keys if any).
 _Resolved = tuple[npt.NDArray[np.uint8], int, list[str | bytes]]
 # A layer-wise transfer is tracked by its tag and its page numbers.
 _LayerWise = tuple[Hashable, npt.NDArray[np.int64]]
@@ -48,7 +48,8 @@ _LayerWise = tuple[Hashable, npt.NDArray[np.int64]]
 class Drained:
     """The transfers that have finished since the last `PagedCache.drain`.
 
-    saved, loaded: the tags whose saves, or loads, have all finished or failed.
+    saved: the tags whose saves have all ended, successfully or not.
+    loaded: the tags whose loads have all ended, successfully or not.
     failed_pages: the pages that could not be loaded; their KV must be recomputed.
     failed_saves: the tags of saves in which at least one block was not stored.
     failed_loads: the tags of loads in which at least one block did not arrive.
@@ -97,8 +98,8 @@ class _UnderWay:
 class PageTransfers:
     """Tracks the background saves and loads that use one pool of pages.
 
-    By default, a transfer times out only if the whole store makes no progress for `timeout_s`. If
-    the caller passes a `timeout`, the transfer must finish within that time.
+    A transfer with its own `timeout` must finish within that time. Any other transfer times out
+    when the whole store has made no progress for `timeout_s` seconds.
     """
 
     def __init__(self, native: _core.Store, transfers: Transfers, timeout_s: float) -> None:
@@ -108,10 +109,10 @@ class PageTransfers:
         self._lock = threading.Lock()
         # This list holds background transfers until `drain` reports them. `_lock` guards it.
         self._under_way: list[_UnderWay] = []
-        # The references are weak, so that an abandoned save is garbage-collected and aborted.
+        # `_layer_wise` uses weak references, so that garbage collection can abort abandoned saves.
         # `_lock` guards `_layer_wise`.
         self._layer_wise = weakref.WeakKeyDictionary[LayerSave | LayerLoad, _LayerWise]()
-        # Each executor starts its thread on first use, and the thread ends with this cache.
+        # Each executor starts its thread on first use. The threads exit when this cache is freed.
         self._layer_saves = ThreadPoolExecutor(1, "kvstore-save")
         self._layer_reserves = ThreadPoolExecutor(1, "kvstore-reserve")
         self._layer_loads = ThreadPoolExecutor(1, "kvstore-load")
@@ -132,8 +133,8 @@ class PageTransfers:
         timeout: float | None,
         node: str,
     ) -> None:
-        """Starts saving `pages` in the background. `keys` may begin with extra keys for the
-        prompt's earlier blocks, which are not sent.
+        """Starts saving `pages` in the background. If there are more keys than pages, the pages
+        belong to the last keys.
         """
         array, version, texts = keys
         transfer = Transfer(self._transfers, buffers, lambda done: PutResult(*done.put_result()))
@@ -170,8 +171,8 @@ class PageTransfers:
         timeout: float | None,
         node: str,
     ) -> LayerSave:
-        """Starts saving `pages` layer by layer. `keys` may begin with extra keys for the prompt's
-        earlier blocks, which are not sent.
+        """Starts saving `pages` layer by layer. If there are more keys than pages, the pages belong
+        to the last keys.
         """
         array, version, texts = keys
         array, pages = storable(array, pages)
@@ -218,7 +219,7 @@ class PageTransfers:
         *,
         loads: bool,
     ) -> LayerCall:
-        # A forked child has no worker threads. `version` detects the fork and raises an error.
+        # Calling `version` raises an error in a forked child, which has no worker threads.
         self._native.version()
         bands[0].pages.buffers(pages, loads).release()  # This call validates the page numbers.
         _check_free(tag, pages, self._running(), loads=loads)
@@ -238,7 +239,7 @@ class PageTransfers:
         if a conflicting transfer is using the pages.
         """
         buffers = memory.buffers(pages, loads, ordered)
-        # The C++ core can miss conflicts with layer-wise transfers, so check for those here.
+        # A layer-wise transfer may be using these pages. The C++ core does not always detect that.
         if self._layer_wise:
             _check_free(tag, pages, self._running_layers(), loads=loads)
         return buffers
@@ -281,7 +282,7 @@ class PageTransfers:
 
     def drain(self) -> Drained:
         """Returns the transfers that have finished since the last call, without blocking."""
-        # Pinning host memory can block kernel launches, so it slows down while the engine is busy.
+        # The engine is busy, so throttle memory pinning, which can block its kernel launches.
         _core.note_engine_work()
         with self._lock:
             unfinished = {(t.loads, t.tag) for t in self._under_way if not t.done()}
@@ -340,7 +341,7 @@ class PageTransfers:
             loads = [t for t in self._under_way if t.loads]
         for one in loads:
             if one.tag == loads[0].tag and one.transfer is not None:
-                # After a timeout the load continues, and `drain` reports any failure later.
+                # Ignore errors here. A slow load keeps running, and `drain` reports a failed one.
                 with contextlib.suppress(Exception):
                     one.transfer.wait(max(0.0, deadline - time.monotonic()))
 
@@ -358,7 +359,7 @@ def _check_free(
     their pages, so two saves never conflict.
     """
     for other in others:
-        # Loads with the same tag fill different KV groups, so they may use the same page numbers.
+        # Two loads with the same tag do not conflict, because they fill different KV groups.
         together = tag is not None and (other.loads, other.tag) == (loads, tag)
         if (loads or other.loads) and not together and np.isin(other.pages, pages).any():
             raise BufferBusy("a background transfer uses one of these pages; fence them first")
@@ -432,12 +433,14 @@ class PagedCache(PageTransfers):
         timeout: float | None = None,
         node: str = "",
     ) -> PutResult | None:
-        """Stores the pages' blocks like `Store.put`, without modifying the pages. Blocks that are
-        already cached are not sent. Returns a status per block, or None if a `tag` is given. `node`
-        has the same meaning as in `put`.
+        """Copies KV from `pages` into the store. Blocks that are already cached are
+        skipped. The pages are not modified. `node` works as in `Store.put`.
 
-        Raises the errors of `put`. Each block needs one valid page number, or the call raises
-        InvalidArgument.
+        Returns a status for each block. With a `tag`, the save runs in the background and returns
+        None.
+
+        Each block needs one valid page number, or the call raises InvalidArgument. It can also
+        raise the errors of `Store.put`.
         """
         (array, version, texts), numbers = self._resolve(keys, pages, skip_blocks)
         timeout_ns = self._timeout_ns(timeout)
@@ -505,8 +508,9 @@ class PagedCache(PageTransfers):
     ) -> LayerSave:
         """Starts saving pages layer by layer. Call `LayerSave.layer` after computing each layer.
 
-        The save first reserves space, and then sends each layer. Each of these steps gets the full
-        `timeout`. Calling `fence` on the pages aborts the save unless it has been committed.
+        The save first reserves space, and then sends each layer. `timeout` applies to each step
+        separately. If you call `fence` on the pages before the save is committed, the save is
+        aborted.
 
         With a `tag`, `drain` reports the result. Raises the same errors as `save`.
         """
@@ -524,8 +528,8 @@ class PagedCache(PageTransfers):
     ) -> LayerLoad:
         """Starts a layer-wise `load`, so that early layers can be used while later ones arrive.
 
-        `timeout` applies to each layer. `drain` reports the load if it has a `tag`. A failed page
-        may contain some layers of its block. Raises the errors of `load`.
+        `timeout` applies to each layer. If you pass a `tag`, `drain` reports the result. A failed
+        load may leave a page partly filled. Raises the same errors as `load`.
         """
         (chain, _, _), numbers = self._resolve(keys, pages, skip_blocks)
         return self._start_layer_load(tag, numbers, self._bands, chain[skip_blocks:], timeout)
@@ -533,8 +537,8 @@ class PagedCache(PageTransfers):
     def _resolve(
         self, keys: KeysLike, pages: Any, skip_blocks: int
     ) -> tuple[_Resolved, npt.NDArray[np.int64]]:
-        """Converts the caller's keys and page numbers to arrays. The first `skip_blocks` keys have
-        no page, and every other key must have one.
+        """Converts the caller's keys and page numbers to arrays. Checks that there is one page per
+        key, not counting the skipped blocks.
         """
         resolved = resolve_keys(self._spec, keys)
         count = len(resolved[0])
@@ -547,9 +551,10 @@ class PagedCache(PageTransfers):
 def storable(
     chain: npt.NDArray[np.uint8], pages: npt.NDArray[np.int64]
 ) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
-    """Truncates a prompt's keys and pages to the maximum number of blocks in one put.
+    """Cuts off the end of a prompt that has too many blocks for one put. Returns the remaining keys
+    and pages.
 
-    The last page must belong to the last key.
+    REQUIRES: `chain` and `pages` end at the same block.
     """
     beyond = max(0, len(chain) - _core.BATCH_BLOCKS_MAX)
     return chain[: len(chain) - beyond], pages[: max(0, len(pages) - beyond)]
@@ -611,7 +616,7 @@ def _check_shapes(spec: BlockSpec, layer: int, arrays: Sequence[Any]) -> None:
         raise InvalidArgument(f"layer {layer} has {len(arrays)} arrays; pass one, or a pair (K, V)")
     for array in arrays:
         shape = tuple(getattr(array, "shape", ()))
-        # Some attention kernels split a page's tokens over two axes. Merge them for this check.
+        # Some attention kernels use two token axes per page. Count them as one axis.
         if len(shape) == len(expected) + 2:
             shape = (*shape[:-3], shape[-3] * shape[-2], shape[-1])
         in_bytes = (*expected[:-1], expected[-1] * DTYPE_BYTES[spec.dtype])

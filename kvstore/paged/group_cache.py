@@ -40,15 +40,15 @@ class _Share:
 
     rank: int  # `rank` is the tensor-parallel rank that saved the data.
     pages: _core.Pages  # `pages` is the destination memory.
-    # `strided` is the (offset, length, stride) to read, or None to read the whole block.
+    # `strided` selects part of a block as (offset, length, stride). None selects the whole block.
     strided: tuple[int, int, int] | None
 
 
 class _GroupPages:
-    """One KV group's memory on this rank.
+    """Describes the memory of one KV group on this rank.
 
-    With pipeline parallelism, the rank might hold just a few consecutive layers of the group. It
-    then loads only those layers' bytes from each block.
+    With pipeline parallelism, a rank may hold only some of the group's layers. Such a rank loads
+    only its own layers from each block.
     """
 
     def __init__(self, keys: GroupKeys, number: int, layers: Any) -> None:
@@ -79,7 +79,8 @@ class _GroupPages:
         return not (self._before or self._after)
 
     def _layer_range(self, writers: int) -> tuple[int, int, int] | None:
-        """Locates this pipeline stage's layers in a block that was saved at TP size `writers`.
+        """Finds this pipeline stage's layers within a stored block. `writers` is the TP size of the
+        engine that saved the block.
 
         Returns (offset, length, block size) in bytes, or None if the stage has all layers.
         """
@@ -111,7 +112,7 @@ class _GroupPages:
                 f"only be read by as many ranks as stored them ({self._size})"
             )
         theirs = self._group.block_spec(writers).heads_per_rank
-        # In the engine that saved the block, each KV head was replicated on `copies` ranks.
+        # `copies` is the number of ranks that held each KV head when the block was saved.
         copies = max(1, writers // heads)
         begin = self._rank * heads // self._size
         end = begin + self._form.heads_per_rank
@@ -131,7 +132,7 @@ class _GroupPages:
                 strided = layer_range if count == stride else (first, count, stride)
                 yield _Share(rank, describe_pages(form, views), strided)
                 continue
-            # One strided read cannot select both heads and layers, so read each K and V separately.
+            # One read cannot skip both heads and layers. Read each layer's K and V separately.
             start, _, block_bytes = layer_range
             halves = [a if len(a) > 1 else [a[0][:, 0], a[0][:, 1]] for a in views]
             for number, half in enumerate(itertools.chain.from_iterable(halves)):
@@ -140,8 +141,9 @@ class _GroupPages:
 
 
 def _held_run(group: KVGroup, layers: Sequence[Any]) -> range:
-    """Returns the range of layers that this worker holds. The other entries of `layers` are None.
-    Raises InvalidArgument if the range has a gap, or if `layers` has the wrong length.
+    """Returns the range of layers that this worker holds. `layers` must have one entry per layer,
+    with None for the layers of other workers. Raises InvalidArgument if its length is wrong or the
+    held layers are not consecutive.
     """
     held = [number for number, layer in enumerate(layers) if layer is not None]
     if not held or held[-1] - held[0] >= len(held):
@@ -158,9 +160,9 @@ class GroupCache(PageTransfers):
     """One worker's KV memory, divided into KV groups. `Store.register_groups` creates the cache,
     which is valid until the store closes.
 
-    Saves and loads run in the background. `drain` reports a tag when all its transfers have
-    finished, and `fence` waits for transfers in all groups. Do not write to pages that are being
-    saved, or use pages that are being loaded.
+    Saves and loads run in the background, and the caller gives each one a tag. `drain` reports the
+    tags that have finished. `fence` waits for transfers in all groups. Do not write to a page while
+    it is being saved, and do not use a page while it is being loaded.
 
     All pipeline stages can be given the same `spans`. Each stage skips the groups that it lacks.
     """
@@ -177,9 +179,9 @@ class GroupCache(PageTransfers):
         super().__init__(native, transfers, timeout_s)
         if beside is not None:
             self._join(beside)
-            # Each prompt now spans two namespaces. Adaptive eviction cannot track that, so use LRU.
+            # Adaptive eviction cannot track a prompt that spans two namespaces, so ask for LRU.
             beside._native.evict_by_lru()
-        # On old releases, adaptive eviction can drop just one of a prompt's KV groups. Use LRU.
+        # Ask old nodes to use LRU. Their adaptive policy could evict just one KV group of a prompt.
         if len(keys.groups) > 1:
             native.evict_by_lru(before_wire=4)
         if not isinstance(layers, Mapping):
@@ -204,8 +206,8 @@ class GroupCache(PageTransfers):
     ) -> int:
         """Starts saving the pages listed in `spans`. Returns how many blocks this worker saves.
 
-        `keys` must start at the request's first block, because the save also marks earlier blocks
-        as recently used. If several ranks hold identical KV, only the first rank stores it.
+        `keys` must cover the prompt from its first block, so that the whole prefix can be marked as
+        recently used. If several ranks hold identical KV, only the first rank stores it.
 
         See `PagedCache.save` for `node`. Raises InvalidArgument and BufferBusy.
         """
@@ -229,8 +231,8 @@ class GroupCache(PageTransfers):
         timeout: float | None = None,
         node: str = "",
     ) -> list[tuple[int, LayerSave]]:
-        """Starts a layer-wise `save`, like `PagedCache.save_layers`. Returns a list of (group
-        number, LayerSave) pairs. Layer indices are relative to each group.
+        """Starts saving layer by layer, like `PagedCache.save_layers`. Returns pairs of (KV group
+        number, LayerSave). Each group numbers its layers from 0.
         """
         chain, version, _ = resolve_keys(self._keys.spec, keys)
         saves: list[tuple[int, LayerSave]] = []
@@ -240,7 +242,7 @@ class GroupCache(PageTransfers):
                 save = self._start_layer_save(tag, numbers, bands, named, timeout, node)
                 saves.append((group, save))
         except BaseException:
-            # The caller will never receive these saves, so they must be aborted here.
+            # Abort the saves that have already started, because the caller has no handle to them.
             for _, save in saves:
                 save.abort()
             raise
@@ -249,7 +251,7 @@ class GroupCache(PageTransfers):
         return saves
 
     def _puts(self, chain: npt.NDArray[np.uint8], spans: Sequence[Span]) -> list[_Put]:
-        # Blocks that have left the sliding window are saved first, so that LRU evicts them first.
+        # Blocks outside the sliding window should be evicted first, so they are saved first.
         passed: list[_Put] = []
         prefixes: list[_Put] = []
         recent: list[_Put] = []
@@ -259,11 +261,11 @@ class GroupCache(PageTransfers):
             if not self._keys.stores(span.group):
                 continue
             (row,) = self._keys.of(chain, span.group, [self._keys.own_shard(span.group)], size)
-            # The engine always recomputes the last token, so start the sliding window earlier.
+            # After a full hit, the engine recomputes the last token. Keep the KV that it needs.
             back = 0 if group.kind == "state" else self._keys.unit
             start = int(group.first_needed(max(0, span.end * group.block_tokens - back)))
             if count := max(0, start - span.first):
-                # Nodes evict the last key first. Reverse the keys, so the oldest tokens go first.
+                # A node evicts from the end of a key list, so put the oldest tokens at the end.
                 old = numbers[:count][::-1]
                 passed.append((span.group, old, row[span.first : start][::-1].copy()))
             needed, pages = storable(row[start : span.end], numbers[count:])
@@ -281,8 +283,8 @@ class GroupCache(PageTransfers):
     ) -> int:
         """Starts loading the blocks in `spans`. Returns how many blocks this worker loads.
 
-        `spans` comes from `GroupMatch.spans`. If a block cannot be read or verified, `drain`
-        reports the tag in `failed_loads`. Raises InvalidArgument and BufferBusy.
+        Pass the spans from `GroupMatch.spans`. If a block cannot be read or verified, `drain` lists
+        `tag` in `failed_loads`. Raises InvalidArgument and BufferBusy.
 
         By default, the load waits for the work queued on the CUDA stream. If none of that work
         touches these pages, pass `ordered=False` to skip the wait.
@@ -311,9 +313,8 @@ class GroupCache(PageTransfers):
     def load_layers(
         self, keys: Keys, spans: Sequence[Span], *, tag: Hashable, timeout: float | None = None
     ) -> list[tuple[int, LayerLoad]]:
-        """Starts a layer-wise `load`, like `PagedCache.load_layers`. Returns a list of (group
-        number, LayerLoad) pairs. Raises InvalidArgument for blocks that were stored at a different
-        tensor-parallel size.
+        """Starts loading layer by layer, like `PagedCache.load_layers`. Returns pairs of (KV group
+        number, LayerLoad). Raises InvalidArgument if the blocks were saved at a different TP size.
         """
         chain, _, _ = resolve_keys(self._keys.spec, keys)
         gets = []
@@ -332,8 +333,8 @@ class GroupCache(PageTransfers):
         ]
 
     def _own(self, spans: Sequence[Span], chain_blocks: int) -> Iterator[tuple[Span, Numbers]]:
-        """Validates the block ranges in `spans`, and yields each with its page numbers. Skips empty
-        ranges, and ranges of KV groups that this worker does not hold.
+        """Validates `spans`, and yields (span, page numbers) for the KV groups that this worker
+        holds. Empty spans are skipped.
         """
         tokens = chain_blocks * self._keys.spec.block_tokens
         for span in spans:

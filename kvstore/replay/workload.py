@@ -63,9 +63,10 @@ def summarize(requests: Sequence[Request]) -> TraceSummary:
 
 
 def read_trace(path: str | os.PathLike[str]) -> Iterator[Request]:
-    """Yields a trace's requests with 512-token blocks, which the cluster simulator requires.
+    """Yields the requests of a trace file, for the cluster simulator.
 
-    Raises InvalidArgument if the file is invalid or has another block size.
+    The simulator needs 512-token blocks. Raises InvalidArgument if the file has another block size
+    or is invalid.
     """
     yield from load_trace(path, TraceOptions(block_tokens=BLOCK_TOKENS)).requests
 
@@ -78,7 +79,7 @@ def write_trace(path: str | os.PathLike[str], requests: Iterable[Request]) -> in
     target = Path(path)
     rows = 0
     try:
-        # The final rename must not replace a folder, a device or a pipe.
+        # Writing the trace replaces `target`, so refuse a folder, a device or a pipe.
         if not target.name or (target.exists() and not target.is_file()):
             raise InvalidArgument(f"{target}: not a regular file; name a file to write")
         part = target.with_name(target.name + ".part")
@@ -125,7 +126,7 @@ class Workload:
     tools: int = 6
     # All calls to one tool share a prefix of 5 to 12 blocks, as in the Mooncake paper's workload.
     tool_prompt_tokens: tuple[int, int] = (2_560, 6_144)
-    # `tool_own_tokens` is the mean number of tokens that follow a tool call's shared prefix.
+    # `tool_own_tokens` is the mean length of the unshared part of a tool call's prompt.
     tool_own_tokens: int = 900
     tool_output_tokens: tuple[int, int] = (3, 50)
     system_prompts: int = 3  # `system_prompts` is the number of distinct system prompts.
@@ -174,7 +175,7 @@ class _Prompt:
 class _Generator:
     """Generates synthetic requests one at a time.
 
-    All random numbers come from one stream, so reordering the draws would change every trace.
+    Do not reorder the calls to `self.random`, or the same seed will give a different trace.
     """
 
     def __init__(self, seed: int, workload: Workload) -> None:
@@ -183,7 +184,7 @@ class _Generator:
         self.next_id = 0
         self.tools = self._shared_prompts(workload.tools, workload.tool_prompt_tokens)
         self.systems = self._shared_prompts(workload.system_prompts, workload.system_prompt_tokens)
-        self.chats: list[_Prompt] = []  # Open chats wait here for their next turn.
+        self.chats: list[_Prompt] = []  # This list holds the chats that have more turns to come.
 
     def request(self, timestamp_ms: int) -> Request:
         if self.random.random() < self.shape.tool_share:

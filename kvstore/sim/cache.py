@@ -30,7 +30,7 @@ class Cache(Protocol):
     """Defines the interface of a simulated cache, for every eviction policy."""
 
     def use(self, ids: Sequence[int], time_ms: int = 0, /) -> tuple[int, list[int]]:
-        """Serves a request. Returns the number of prefix blocks hit, and the evicted ids."""
+        """Serves a request. Returns (length of its cached prefix in blocks, evicted block ids)."""
 
 
 # A `Rank` function gives each block a score, and the block with the lowest score is evicted first.
@@ -44,7 +44,7 @@ def rank_optimum(_count: int, _request: int, depth: int, next_request: int) -> i
 
 
 def rank_lru_plain(_count: int, request: int, depth: int, _next: int) -> int:
-    """Ranks by textbook LRU, which evicts a request's first blocks before its last ones."""
+    """Implements textbook LRU. Within one request, the first block is evicted first."""
     return request * DEPTHS + depth
 
 
@@ -54,8 +54,10 @@ def rank_lfu_plain(count: int, request: int, depth: int, _next: int) -> int:
 
 
 def rank_length_aware_plain(count: int, request: int, depth: int, _next: int) -> int:
-    """Evicts the least frequently used block. In a tie, the oldest block goes first."""
-    # To evict the ends of prompts sooner, treat a block as 100 requests older per level of depth.
+    """Evicts the least frequently used block. In a tie, it prefers to evict old blocks and blocks
+    that are deep in a prompt.
+    """
+    # A block that is one position deeper in its prompt counts as 100 requests older.
     return (count << 40) + request - 100 * depth
 
 
@@ -73,7 +75,7 @@ class RankedCache:
         self._order: list[tuple[int, int]] = []
 
     def use(self, ids: Sequence[int], _time_ms: int = 0, /) -> tuple[int, list[int]]:
-        """Serves a request. Returns the number of prefix blocks hit, and the evicted ids."""
+        """Serves a request. Returns (length of its cached prefix in blocks, evicted block ids)."""
         held, counts, order, rank = self._held, self._counts, self._order, self._rank
         hits = leading_run(held, ids)
         evicted: list[int] = []
@@ -125,7 +127,9 @@ def make_cache(
 
 
 def next_requests(trace: Sequence[Sequence[int]]) -> list[list[int]]:
-    """Returns, for each block of each request, the index of the next request that uses it."""
+    """Finds when each block is used next. `result[i][j]` is the index of the next request that uses
+    block j of request i.
+    """
     seen: dict[int, int] = {}
     result: list[list[int]] = []
     for number in range(len(trace) - 1, -1, -1):

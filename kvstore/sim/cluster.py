@@ -33,7 +33,7 @@ class Run:
     """Holds a simulation's results."""
 
     served: list[Served]
-    # `loads` holds periodic samples of (prefill load, decode load). At 1.0, the SLO is just met.
+    # `loads` holds samples of (prefill load, decode load). A load above 1.0 violates the SLO.
     loads: list[tuple[float, float]] = field(default_factory=list)
     copied_blocks: int = 0
     # In a real-time run, `late_s` is the total time by which the requests fell behind schedule.

@@ -47,7 +47,7 @@ class Served:
     finished_s: float = -1.0
     tbt_s: float = 0.0  # `tbt_s` is the mean of the request's slowest 10% of inter-token latencies.
     refused: str | None = None
-    # `first_step_run` is the index in the engine's step log at which this request began decoding.
+    # The request began decoding at this index of `Engine._step_runs`.
     first_step_run: int = 0
 
     @property
@@ -65,7 +65,7 @@ class Served:
 
 @dataclass(frozen=True, slots=True)
 class _StepRun:
-    """Records consecutive decode steps of equal duration, which are simulated as a single event."""
+    """Describes a series of equally long decode steps. The simulator treats them as one event."""
 
     steps: int
     step_s: float
@@ -91,7 +91,7 @@ class Engine:
         self._context_tokens = 0
         # `_computed` counts the tokens of the current prompt that chunked prefill has processed.
         self._computed = 0
-        # `_prompt_steps` is 1 while a prefill or prefill chunk is running, else 0.
+        # `_prompt_steps` is the number of prefill steps in progress, which is 0 or 1.
         self._prompt_steps = 0
         # `_step` counts the decode steps that have been simulated so far.
         self._step = 0
@@ -168,7 +168,9 @@ class Engine:
         return total_s / max(1, wanted)
 
     def _interrupt(self, now: float) -> None:
-        """Wakes the engine after its current decode step, so that it can pick up a new request."""
+        """Schedules a wake-up for the end of the current decode step, so that the engine can start
+        a new request then.
+        """
         if self.next_s == math.inf:
             self._steps = 0
             self.next_s = now

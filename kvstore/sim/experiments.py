@@ -45,7 +45,7 @@ class Check:
     high: float = math.inf
     # `stretch` marks a result from the paper that the simulator does not reproduce yet.
     stretch: bool = False
-    # `picked` means that the simulator was tuned to pass this check, so the check is not scored.
+    # `picked` marks a check that the simulator was tuned to pass. The report's score excludes it.
     picked: bool = False
 
 
@@ -94,7 +94,7 @@ class Outcome:
     check: Check
     ours: float
     spread: float  # `spread` is (max - min) / 2 of the results from different seeds.
-    # `rests_on` lists how our setup differs from the paper's, such as using a substitute trace.
+    # `rests_on` lists the result's caveats, for example that we used a substitute trace.
     rests_on: tuple[str, ...] = ()
 
     @property
@@ -104,9 +104,11 @@ class Outcome:
 
     @property
     def reproduced(self) -> bool:
-        """Returns whether the result passes the check and is within 25% of the paper's value."""
+        """Returns whether the simulated value is in the accepted range and within 25% of the
+        paper's value.
+        """
         check = self.check
-        # An open-ended range such as "at least 2" is too weak to count as reproducing a value.
+        # A one-sided check such as "at least 2" is too easy to pass, so it does not count.
         two_sided = math.isfinite(check.low) and check.low != 0 and math.isfinite(check.high)
         return self.holds and two_sided and abs(self.ours - check.paper) <= NEAR * abs(check.paper)
 
@@ -170,7 +172,7 @@ def run_experiment(
 ) -> tuple[list[Outcome], Figures]:
     """Runs an experiment once per seed, and averages the results.
 
-    Returns the comparisons with the paper, and all metrics. Calls `progress` after each seed.
+    Returns one Outcome per check, and a dict of all metrics. Calls `progress` after each seed.
     Raises InvalidArgument for an invalid experiment.
     """
     if experiment.kind not in KINDS:

@@ -25,7 +25,7 @@ def simulate(requests: Sequence[Served], settings: Mapping[str, Any]) -> Run:
     rest = dict(settings)
     cost = preset(rest.pop("cost", A800_LLAMA_70B_SERVED.name))
     cost = replace(cost, step_request_s=rest.pop("step_request_s", cost.step_request_s))
-    # If `instances` is set, every engine does both prefill and decode.
+    # The "instances" setting selects a cluster whose engines do both prefill and decode.
     if "instances" in rest:
         return serve_colocated(requests, cost=cost, **rest)
     return serve(requests, ConductorOptions(cost=cost, **rest))
@@ -98,7 +98,8 @@ def highest_rates(
 ) -> Figures:
     """Finds the highest request rate at which each simulated cluster meets the SLOs.
 
-    As in Mooncake's arXiv report, the SLOs allow 10x the baseline TTFT and 5x the baseline TBT.
+    TTFT may rise to 10x its value at the lowest rate, and TBT to 5x. These SLOs come from
+    Mooncake's arXiv report.
     """
     measured: dict[tuple[str, float], dict[str, float]] = {}
     for name, settings in systems.items():
@@ -109,7 +110,7 @@ def highest_rates(
                 "ttft": figures["ttft_p90_s"],
                 "tbt": figures["mean_gap_p90_s"],
             }
-    # The baseline is the P90 latency at the lowest rate, averaged over the clusters.
+    # All clusters get the same SLOs, based on their mean P90 latency at the lowest request rate.
     limits = {
         each: times * fmean(measured[name, rates[0]][each] for name in systems)
         for each, times in (("ttft", 10), ("tbt", 5))

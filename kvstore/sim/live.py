@@ -30,9 +30,9 @@ from kvstore.sim.engine import Served
 from kvstore.sim.live_engine import BLOCK_BYTES
 
 ROUTERS: Final = ("random", "load_balancing", "kvcache_centric")
-# A slow benchmark machine adds delay. In a valid run, it adds at most 10% to the mean TTFT.
+# A run is invalid if a slow benchmark machine adds more than 10% to the mean TTFT.
 LATE_MAX: Final = 0.1
-# With too many concurrent chats, a short trace would contain only first turns.
+# Only a few chats run at once, so that even a short trace contains follow-up turns.
 OPEN_CHATS: Final = 20
 
 
@@ -70,7 +70,7 @@ class Compared:
     simulated_s: float
     cached_share: float  # `cached_share` is the token hit ratio measured on real nodes.
     copied_blocks: int
-    # `late_s` is the mean time that a request lost because the benchmark machine could not keep up.
+    # A slow benchmark machine delays requests. `late_s` is the mean delay per request.
     late_s: float
 
     @property

@@ -49,13 +49,14 @@ class LiveEngine:
     ) -> None:
         self._stores, self._own = stores, stores[number]
         self._cost, self._speed = cost, speed
-        # `meant_s` is how long this engine's work would have taken without emulation overhead.
+        # `meant_s` is the total time that the emulated work was meant to take.
         self.meant_s = 0.0
 
     def prefill(self, tokens: int, hash_ids: Sequence[int], source: int | None, want: int) -> Any:
         """Emulates a prefill, yields its cache hit counts, and then stores the new blocks.
 
-        If `source` is set, the engine first fetches a prefix of `want` blocks from that node.
+        If `source` names a node, the engine first fetches the prompt's prefix from there. `want` is
+        the length of that prefix in blocks.
         """
         ids = np.array(hash_ids, dtype=np.uint64)
         held = self._own.match_prefix(keys_from_ids(self._own.spec, ids)).blocks

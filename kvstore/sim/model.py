@@ -42,7 +42,7 @@ _ATTENTION: Final = {
 _RECURRENT: Final = {"linear_attention", "mamba", "M"}
 _WITHOUT_KV: Final = {"mlp", "moe", "-", "E"}
 
-# Each KV dtype maps to (bits per element, extra bytes per K or V vector for its scale factor).
+# This dict maps a KV dtype to (bits per element, bytes of scale factor per K or V vector).
 _FORMATS: Final[dict[str, tuple[float, int]]] = {
     **{name: (8 * size, 0) for name, size in DTYPE_BYTES.items()},
     **dict.fromkeys(("fp8", "fp8_e4m3", "fp8_e5m2", "fp8_inc"), (8, 0)),
@@ -57,7 +57,9 @@ _PACKED_LATENT_BYTES: Final = {"fp8_ds_mla": 656, "nvfp4_ds_mla": 352}
 
 @dataclass(frozen=True, slots=True)
 class ModelBytes:
-    """Holds a model's KV size, summed over all layers and ranks. `warnings` lists assumptions."""
+    """Holds a model's KV size, summed over all layers and ranks. `warnings` tells the user about
+    any guesses made in computing that size.
+    """
 
     token_bytes: int
     # `state_bytes` is the total state size of the model's recurrent layers, such as Mamba layers.

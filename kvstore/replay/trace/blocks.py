@@ -18,7 +18,7 @@ def block_tokens_of(name: str, turns: Sequence[Turn], given: int | None) -> int:
     Raises InvalidArgument if the size cannot be determined.
     """
     sizes = range(given, given + 1) if given else range(1, BLOCK_TOKENS_MAX + 1)
-    # Only some formats have an id for a partial last block, so try both conventions.
+    # A trace may or may not give an id to a prompt's partial last block. Try both possibilities.
     with_partial = without = sizes
     for turn in turns:
         if turn.ids is None:

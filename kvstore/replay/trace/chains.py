@@ -22,12 +22,12 @@ CHAIN_BLOCKS_MAX: Final = 1 << 20
 
 @dataclass(slots=True, eq=False, repr=False)
 class _Run:
-    """Represents consecutive blocks of a prompt, stored as one edge in the radix tree of prompts.
+    """Represents a range of consecutive blocks in a prompt. Each range is one edge of a radix tree.
 
     The blocks have the ids `first`, `first + 1` and so on.
     """
 
-    # `parent` is the radix tree edge that holds the preceding block of the prompt.
+    # `parent` is the previous range of blocks in the prompt.
     parent: _Run | None
     # `depth` is the position in the prompt at which this range of blocks starts.
     depth: int
@@ -48,9 +48,8 @@ class Chain(Sequence[int]):
         self.last_run, self._length = run, length
 
     def runs(self) -> Iterator[tuple[_Run, int]]:
-        """Yields the prompt's ranges of consecutive block ids, from last to first.
-
-        A prompt may use only the start of a range, so each item is (range, number of blocks used).
+        """Splits the prompt into ranges of consecutive block ids, and yields them from last to
+        first. Each range comes with the number of its blocks that this prompt uses.
         """
         run, end = self.last_run, self._length
         while run is not None:
@@ -93,7 +92,7 @@ def count_distinct(chains: Sequence[Iterable[int]]) -> int:
         for run, count in chain.runs():
             before = used.get(run, 0)
             used[run] = max(before, count)
-            # The rest of this prefix was already counted for an earlier prompt.
+            # An earlier prompt shares this range, so the blocks before it are already counted.
             if before:
                 break
     return sum(used.values())
@@ -108,9 +107,10 @@ class Chains:
     def __init__(self, name: str, block_tokens: int) -> None:
         self._name, self._block_tokens = name, block_tokens
         self._num_blocks = 0
-        # `_forks` is a radix tree of prompts, keyed by (parent's new id, child's original id).
+        # `_forks` holds the edges of a radix tree of all prompts.
+        # An edge's key is (our id of the previous block, the trace file's id of the next block).
         self._forks: dict[tuple[int, int], tuple[_Run, bytes]] = {}
-        # `_sessions` holds each chat's history: (first block id, full blocks, token count).
+        # `_sessions` maps each chat to its history, as (first block id, full blocks, token count).
         self._sessions: dict[str | None, tuple[Sequence[int], Chain, int]] = {}
 
     def next(self, turn: Turn) -> tuple[int, Chain]:
@@ -139,10 +139,10 @@ class Chains:
         return tokens, chain
 
     def _follow(self, parent: int, ids: npt.NDArray[np.int64]) -> Chain:
-        """Inserts a prompt into the radix tree, and returns its renumbered block ids.
+        """Inserts a prompt into a radix tree, and returns the prompt's new block ids.
 
-        `parent` is a negative id that selects a root. Prompts under different roots share no
-        blocks.
+        Prompts that must not share blocks go into separate trees. `parent` is a negative number
+        that selects the tree.
         """
         run, depth, packed, width = None, 0, ids.tobytes(), ids.itemsize
         while depth < len(ids):

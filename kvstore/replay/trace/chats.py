@@ -37,7 +37,7 @@ def messages_of(row: Row, field: str, unread: Unread) -> list[Message]:
 
 
 def question_of(row: Row, text: str) -> list[Message]:
-    """Returns one user message with `text`, preceded by the row's tools and system prompt."""
+    """Builds a chat from a log row's tools and system prompt, with `text` as the user's message."""
     return _after_preamble(row, [Message("user", [text])])
 
 

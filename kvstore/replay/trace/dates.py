@@ -25,9 +25,10 @@ _DATES: Final = [re.compile(_WEEKDAY + day + _TIME) for day in _DAYS]
 
 
 class EitherDate(NamedTuple):
-    """Holds both interpretations of a date such as 01/02/2026, with None for an invalid one.
+    """Holds an ambiguous date such as 01/02/2026, parsed both day-first and month-first. A field is
+    None if that order gives an invalid date.
 
-    The file's other dates later decide whether the day or the month comes first.
+    The trace reader picks the order after it has seen all dates in the file.
     """
 
     day_first: datetime | None

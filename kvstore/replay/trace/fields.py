@@ -12,7 +12,7 @@ from kvstore.config import show
 from kvstore.replay.trace.dates import EitherDate, read_date
 from kvstore.replay.trace.rows import Cell, Row
 
-# Counts are limited to the range in which a float represents every integer exactly.
+# A count in a trace may be at most 2**53, so that a float can hold it exactly.
 NUMBER_MAX: Final = 1 << 53
 TIME_MAX: Final = 1 << 63
 _NUMBER: Final = re.compile(r"\s*[+-]?\d{1,40}(?:\.(\d{1,40}))?(?:[eE]([+-]?\d\d?))?\s*")
@@ -34,7 +34,7 @@ def nested(value: Any) -> Any:
         try:
             return json.loads(value)
         except (ValueError, RecursionError):
-            # The value is not JSON, so treat it as a plain-text prompt that starts with a bracket.
+            # A plain-text prompt can start with a bracket without being JSON.
             return value
     return value
 

@@ -25,12 +25,12 @@ _TOKEN_FIELDS: Final = ("prompt_token_ids", "token_ids", "input_ids", "input_tok
 _CHAT_FIELDS: Final = ("messages", "conversations")
 _TEXT_FIELDS: Final = ("prompt", "text_input", "input", "text", "instruction")
 PROMPT_FIELDS: Final = (*BLOCK_FIELDS, *_TOKEN_FIELDS, *_CHAT_FIELDS, *_TEXT_FIELDS)
-# A log row may nest the request inside these fields, which are listed outermost first.
+# Some logs wrap each request in one or more of these fields. The outermost field comes first.
 _ENVELOPES: Final = ("request", "payload", "body", "dialog", "extra_body")
 COLUMNS: Final = (*PROMPT_FIELDS, *_ENVELOPES)
 NO_PROMPT_FIELD: Final = f"{NO_PREFIXES}; a row needs one of {', '.join(PROMPT_FIELDS)}"
 
-# Some field names reveal their time unit, such as `timestamp_ms`. The others map to "".
+# This dict maps each timestamp field to its unit, or to "" if the field's name gives no unit.
 _TIME_FIELDS: Final = {
     **{
         f"{name}_{of}": of
@@ -75,7 +75,7 @@ class Turn:
     usual_unit: str = ""
     session: str | None = None
     delay: float | None = None  # `delay` is the time since the previous request of the same chat.
-    # `adds` is True if the row omits the chat history. None means unknown.
+    # `adds` says whether the row holds only the new part of a chat. None means unknown.
     adds: bool | None = False
 
 
@@ -94,7 +94,7 @@ class Forms:
         self._first_model: Any = None
         self._rows = 0
         self._scopes: dict[tuple[int, str], int] = {}
-        # A later row may continue an earlier chat, so keep a hash of every transcript seen so far.
+        # This set has a hash of each chat seen so far, to detect rows that continue one of them.
         self._logged_chats: set[int] = set()
         self.unread = Unread()
 
@@ -141,7 +141,7 @@ class Forms:
         rows = fields.objects(agent, "requests")
         times_s = [fields.duration(row, "t") for row in rows]
         # A subagent's times may be relative to its launch, or to the start of the conversation.
-        # Pick the time origin that puts the subagent's first request closer to its launch.
+        # Assume that a subagent sends its first request close to its launch time.
         origin_s = 0.0 if min(times_s, default=0) > start_s / 2 else start_s
         for row, time_s in zip(rows, times_s, strict=True):
             self.unread.note(row, _READ_OF_AGENTS)
@@ -230,9 +230,8 @@ class Forms:
         return tokens if continues else tokens + self._tokens.opening("assistant")
 
     def _whole_chat(self, row: Row, field: str, messages: list[Message]) -> list[Turn]:
-        """Rebuilds the requests that produced a chat transcript.
-
-        There is one request per answer, plus one if the chat ends with a question.
+        """Splits a chat transcript into requests, one for each assistant reply. An unanswered
+        question at the end becomes one more request.
         """
         form = "ShareGPT's form" if field == "conversations" else "whole chats"
         size, opening = self._block_tokens, self._tokens.opening("assistant")

@@ -78,7 +78,7 @@ def load_trace(
         tokens, chain = chains.next(turn)
         ids, answer = chain if compact else tuple(chain), turn.output_length or 0
         requests.append(Request(arrivals[index], tokens, answer, ids, block_tokens))
-        turn.ids = ()  # The file's original ids are freed early, as they take most of the memory.
+        turn.ids = ()  # Free the raw block ids now, because they use most of the memory.
     found = f"{forms}, blocks of {block_tokens} tokens, {times}"
     known_ms = (at for at, turn in zip(arrivals, turns, strict=True) if not turn.is_time_assumed)
     return Trace(requests, block_tokens, found, tuple(warnings), busy_s(known_ms))
@@ -112,9 +112,9 @@ def _turns(
 
 
 def _settle_additions(turns: list[Turn], warn: Callable[[str], None]) -> None:
-    """Guesses whether the trace's rows include the chat history.
+    """Guesses whether each row holds a whole chat so far, or only its newest turn.
 
-    If they do, the rows of one chat should start with the same block.
+    Rows that repeat the whole chat are recognised by their identical first block.
     """
     undecided = [turn for turn in turns if turn.adds is None and turn.session is not None]
     first_ids = [(turn.session, turn.ids[0]) for turn in undecided if turn.ids]

@@ -27,14 +27,16 @@ _MEDIA: Final = re.compile("image|audio|video|file")
 
 
 class Tokens:
-    """Tokenises text, loading the tokenizer on first use. Approximations are reported to `warn`."""
+    """Tokenises text. The tokenizer is loaded on first use, and `warn` is called if token counts
+    have to be estimated.
+    """
 
     def __init__(self, model: ModelFiles | None, warn: Callable[[str], None]) -> None:
         self._model, self._warn = model, warn
 
     def of_text(self, text: str) -> list[int]:
         """Returns the tokens of plain text, without special tokens."""
-        # Encoding errors are replaced, because JSON strings may contain lone surrogates.
+        # JSON strings may contain lone surrogates, which UTF-8 cannot encode. They become "?".
         return self._encode(text.encode(errors="replace"))
 
     def of_message(self, role: str, parts: list[Any]) -> list[int]:

@@ -16,7 +16,7 @@ from kvstore.replay.trace.forms import Turn
 UNIT_MS: Final = {"s": 1e3, "ms": 1.0, "us": 1e-3, "ns": 1e-6}
 # If a trace gives no timing for a chat's turns, they are assumed to arrive TURN_GAP_S apart.
 TURN_GAP_S: Final = 60
-# A long pause between requests adds only PAUSE_S_MAX seconds to a trace's duration.
+# When a trace's duration is computed, each pause between requests is capped at this many seconds.
 PAUSE_S_MAX: Final = 10
 _YEAR_MS: Final = 365 * 86_400_000
 _UNIX_MS: Final = (1e12, 4e12)  # This range of Unix times covers the years 2001 to 2096.
@@ -139,9 +139,9 @@ def _scale(
 
 
 def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
-    """Returns an error message if a timestamp looks wrong, or else "".
+    """Looks for a suspicious timestamp, and returns an error message or "".
 
-    Examples are a date written as 202601310800, and a 0 in a file of Unix times.
+    For example, 202601310800 is probably a date, and a 0 among Unix times is probably a mistake.
     """
     if all(_COMPACT_DATE.fullmatch(f"{number:.0f}") for number in numbers):
         return (
@@ -152,7 +152,7 @@ def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
         fits = [_UNIX_MS[0] <= number * scale_ms < _UNIX_MS[1] for number in numbers]
         if 2 * sum(fits) < len(fits):
             continue
-        # Numbers can resemble Unix times by chance. Trust them only if they span less than a year.
+        # If this time unit would make the trace longer than a year, the unit is probably wrong.
         usual = list(compress(numbers, fits))
         if (max(usual) - min(usual)) * scale_ms < _YEAR_MS:
             line = timed[fits.index(False)].line

@@ -25,7 +25,7 @@ _NEUTRAL: Final = re.compile(
     r"(input|prompt|completion|total|cached|tool|system)_(tokens|toks|length|len|types)|totals|"
     r"ttft|tpot|(latency|duration|api_time|think_time)(_m?s)?|tool_use_count"
 )
-# Short values in these fields are just metadata. Long values may be prompt text, and get a warning.
+# These fields normally hold metadata. A long value might be prompt text, so it causes a warning.
 _LABELS: Final = re.compile(
     r"((request|custom|trace|span|user|chat|parent_chat|conversation|agent|tool_call)_)?id|"
     r"user|metadata|method|url|path|endpoint|level|object|(subagent_)?type|turn|source|models"
@@ -49,7 +49,7 @@ class Unread:
         self._names: dict[str, None] = {}
 
     def note(self, fields: Mapping[str, Any], read: Collection[str]) -> None:
-        """Records a row's ignored fields. `read` names the fields that the reader has used."""
+        """Remembers which fields of a row were ignored. `read` lists the fields that were used."""
         for name, value in fields.items():
             if name in read or value in (None, "", [], {}) or _NEUTRAL.fullmatch(name[:100]):
                 continue
