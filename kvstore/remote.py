@@ -55,7 +55,7 @@ class Remote:
     def warn_of_salt(self) -> None:
         """Warns once if the client has sent its secret hash salt unencrypted to an old server.
 
-        The store calls this repeatedly, because it connects to nodes on demand.
+        That can happen whenever the client connects to a new node, so this check runs repeatedly.
         """
         if self._salted is not None and self._salted.salt_sent():
             self._salted = None

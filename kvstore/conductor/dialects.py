@@ -14,7 +14,7 @@ from typing import Any, Final
 from kvstore.conductor.media import Medium, pieces_of, text_of
 
 Body = dict[str, Any]
-# This billing header changes with every request, so vLLM removes it from the system prompt.
+# vLLM drops system prompt text that starts with this string, as it differs in every request.
 _BILLING: Final = "x-anthropic-billing-header"
 _OF_FUNCTION: Final = ("name", "description", "parameters", "strict", "defer_loading")
 
@@ -24,7 +24,7 @@ def _object(value: Any) -> Body:
 
 
 def _objects(value: Any) -> list[Body]:
-    """Normalises `value` to a list of dicts, wrapping any other item as a text part."""
+    """Converts `value` to a list of dicts. A string becomes {"type": "text", "text": ...}."""
     items = value if isinstance(value, list) else [] if value is None else [value]
     return [each if isinstance(each, dict) else {"type": "text", "text": each} for each in items]
 
@@ -80,7 +80,7 @@ def chat_of_messages(body: Body) -> Body:
 
 
 def _messages_of_turn(turn: Body) -> Iterator[Body]:
-    """Converts an Anthropic message to OpenAI messages, with a separate one per tool result."""
+    """Converts an Anthropic message to OpenAI format. Each tool result becomes its own message."""
     role, blocks = turn.get("role", "user"), _objects(turn.get("content"))
     if role == "system":
         if text := "".join(each for each in map(_text, blocks) if not each.startswith(_BILLING)):

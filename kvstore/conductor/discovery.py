@@ -19,10 +19,10 @@ from kvstore.text import read_text
 
 
 class Discovery:
-    """Rereads the engines file and resolves DNS names on each call of `engines`.
+    """Finds the current engines by reading the engines file and resolving DNS names.
 
-    If the file or a DNS lookup fails, its last result is kept and one warning is logged. The
-    constructor raises InvalidArgument if the file is unusable at startup.
+    If a read or a lookup fails, this class warns once and uses the previous result. At startup, an
+    unusable file raises InvalidArgument.
     """
 
     def __init__(self, options: ServeOptions, log: Log) -> None:
@@ -58,7 +58,7 @@ class Discovery:
             found = await asyncio.get_running_loop().getaddrinfo(
                 parts.hostname, None, type=socket.SOCK_STREAM
             )
-        # OSError covers both DNS errors and running out of file descriptors.
+        # The lookup can fail with a DNS error, or because no file descriptor is free.
         except OSError as error:
             self._report(name, f"{parts.hostname}: {error.strerror}")
             return self._resolved.get(name, [])

@@ -38,15 +38,15 @@ from kvstore.conductor.usage import REMOTE_CACHED, UsageRewriter, counts_first_c
 from kvstore.daemon.log import Log
 
 WARN_S: Final = 600.0  # Warnings about the same prefill engine are at least WARN_S seconds apart.
-# The last TAIL_BYTES bytes of a non-streamed response are kept, to read its output token count.
+# The conductor looks for the token usage in the last TAIL_BYTES bytes of a non-streamed response.
 TAIL_BYTES: Final = 4096
 
 
 class Dispatcher:
-    """Schedules requests and runs them on engines, with failover.
+    """Sends each request to an engine, and retries on another engine after a failure.
 
-    The `holders` attribute is the client for prefix lookups at the master. The proxy sets it at
-    startup if a master is configured.
+    If a master is configured, the proxy sets `holders` at startup. That object asks the master
+    where a prefix is cached.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Dispatcher:
         return error_answer(429, f"overloaded ({why})", {"Retry-After": str(max(1, round(wait_s)))})
 
     def _cached(self, context: RequestContext, decision: Decision) -> int:
-        """Returns how many prompt tokens the chosen engine is expected to have cached."""
+        """Returns the expected length of the cache hit on the chosen engine, in tokens."""
         blocks = decision.route.cached_blocks
         return min(len(context.prompt.tokens), blocks * self._options.block_tokens)
 
@@ -144,10 +144,10 @@ class Dispatcher:
     async def _prefill(
         self, context: RequestContext, decision: Decision, engine: Engine, decode: Engine
     ) -> None:
-        """Runs the prefill of a disaggregated request, and stores the result in `context`.
+        """Runs a request on a prefill engine, and stores the result in `context`.
 
-        The request is rewritten to ask for only one token. If the prefill engine returns a 4xx
-        error, the rewrite may be the cause. The original request then goes to the decode engine.
+        The prefill engine gets a modified request that asks for only one token. A 4xx error may be
+        due to this modification, so the decode engine still gets to try the original request.
         """
         node, path = "", context.request.path
         if decode.identity is not None:
@@ -181,9 +181,9 @@ class Dispatcher:
             self._warn(engine, f"a prefill engine hands no KV over, and is seldom asked: {why}")
 
     def _warn(self, engine: Engine, message: str) -> None:
-        """Logs a rate-limited warning about a prefill engine.
+        """Logs a rate-limited warning that a prefill engine's KV does not reach the decode engines.
 
-        Without the warning, a failing KV handover would only show up as slow decode engines.
+        The only other symptom of this problem is that the decode engines are slow.
         """
         if self._clock() - engine.warned_s >= WARN_S:
             engine.warned_s = self._clock()
@@ -279,15 +279,15 @@ class Dispatcher:
         finally:
             engine.queue.ended(self._clock(), flight)
             if flight.first_s is None and engine.number == decision.route.instance:
-                # The prefill did not finish, so stop assuming that the engine has the new blocks.
+                # The scheduler expected this prefill to cache new blocks, but it never finished.
                 self._conductor.evicted(engine.number, prompt.keys[decision.known_blocks :])
 
     def _waited_in_vain(
         self, context: RequestContext, decision: Decision, engine: Engine, flight: Flight
     ) -> bool:
-        """Returns whether the first token is overdue. Call this when a client disconnects.
+        """Returns whether the engine was late with the first token when the client disconnected.
 
-        Returns False for a request with media, because a slow download could explain the delay.
+        A request with media never counts as late, because the media may be slow to download.
         """
         due_s, view = flight.due_s, decision.outlook
         if not flight.timed:

@@ -41,7 +41,8 @@ SILENCE_S: Final = 5.0
 # SGLang's /health can take 20 s to report a failure, so the conductor waits longer than that.
 COMPUTED_HEALTH_S: Final = 30.0
 LOOP: Final = 508  # The conductor returns this HTTP status when it detects a forwarding loop.
-# These headers are not forwarded, as they are hop-by-hop or become wrong after decompression.
+# The conductor does not forward these headers.
+# Most headers in this set are hop-by-hop. The others would be wrong for a decompressed body.
 NOT_PASSED_ON: Final = frozenset(
     {
         *("connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer"),
@@ -52,20 +53,20 @@ NOT_PASSED_ON: Final = frozenset(
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 TROUBLE: Final = (ClientError, asyncio.TimeoutError, OSError)
 # aiohttp raises these errors when it cannot connect, so the engine never saw the request.
-# The conductor sets no read timeout, so ServerTimeoutError always means a connect timeout.
+# ServerTimeoutError can only occur while connecting, because the conductor sets no read timeout.
 NEVER_REACHED: Final = (ClientConnectorError, ServerTimeoutError)
 # These errors mean that the conductor itself is out of file descriptors, memory or ports.
 SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL)
 BUSY_STATUSES: Final = (429, 503, 529)
 WAIT_STEPS: Final = 10
 # The conductor buffers up to 4 MiB of a stream while it waits for the first token.
-# The buffer must be large, because a /v1/responses stream starts by echoing all tool definitions.
+# A /v1/responses stream can be long before its first token, as it echoes all tool definitions.
 GREETING_BYTES_MAX: Final = 4 << 20
 Headers = Sequence[tuple[str, str]]
 
 
 class Page(NamedTuple):
-    """Holds a complete HTTP response. `status` is 0 if the engine did not respond."""
+    """Holds the result of an HTTP request to an engine. A `status` of 0 means no response."""
 
     status: int
     body: bytes = b""
@@ -73,7 +74,7 @@ class Page(NamedTuple):
 
 
 class Original(NamedTuple):
-    """Holds a request in the client's own API format, which vLLM's /render API can tokenise."""
+    """Holds a client's unconverted request, to be tokenised by vLLM's /render API."""
 
     path: str
     body: bytes
@@ -99,9 +100,7 @@ class EngineFailed(Exception):
 
     @property
     def reached(self) -> bool:
-        """Returns whether the engine received the request before failing. If so, the request itself
-        may have caused the failure.
-        """
+        """Returns whether the request reached the engine and may have caused this failure."""
         return self.kind in (Failure.DISCONNECTED, Failure.ERROR)
 
 
@@ -113,7 +112,7 @@ class Endpoint:
         # Each unanswered request has a future here. To abort the request, set the future's result.
         self._waiting: set[asyncio.Future[EngineFailed]] = set()
         # `_recallable` has the requests to retry elsewhere if this engine enters sleep mode.
-        # Each value in `_recallable` is a request's (sequence number, model name).
+        # `_recallable` maps a request's future to its sequence number and model name.
         self._recallable: dict[asyncio.Future[EngineFailed], tuple[int, str]] = {}
         self._answering: set[ClientResponse] = set()
         # Responses and chunks are counted, so that `probe` can tell a busy engine from a hung one.
@@ -133,8 +132,9 @@ class Endpoint:
     ) -> tuple[ClientResponse, bytes]:
         """Sends a request, and returns the response and its first bytes. Raises EngineFailed.
 
-        The response stays open until `stack` closes. To let `recall` abort the request, pass its
-        model name as `recall_for`.
+        The response stays open until `stack` closes.
+
+        If the request may be withdrawn when the engine sleeps, set `recall_for` to its model name.
         """
         begun = asyncio.ensure_future(self._first_bytes(stack, request, body))
         ended: asyncio.Future[EngineFailed] = asyncio.get_running_loop().create_future()
@@ -167,10 +167,10 @@ class Endpoint:
         return upstream, first
 
     def recall(self, since: int, served_elsewhere: Callable[[str], bool]) -> None:
-        """Aborts the requests that are stuck at this sleeping engine, so that they can be retried.
+        """Aborts requests that were sent to a sleeping engine, if another engine can serve them.
 
-        Requests with a sequence number below `since` are kept, because they were sent while the
-        engine was awake.
+        Requests are numbered as they are sent. `since` is the number of the first request that may
+        have found the engine asleep.
         """
         for ended, (number, model) in self._recallable.items():
             if number >= since and not ended.done() and served_elsewhere(model):
@@ -182,7 +182,7 @@ class Endpoint:
         asked = self._session.request(
             request.method,
             self._url + request.raw_path,
-            # Wrap the body in BytesIO, so that aiohttp does not write it all at once.
+            # BytesIO makes aiohttp send a large body in chunks.
             data=io.BytesIO(body) if body else None,
             headers=self._marked(forwarded(request)),
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
@@ -190,16 +190,15 @@ class Endpoint:
         )
         upstream = await stack.enter_async_context(asked)
         first = piece = await upstream.content.readany()
-        # Buffer until the first token, as failover is impossible once the client has received data.
+        # Send the client nothing before the first token, so that failover stays possible.
         while piece and len(first) < GREETING_BYTES_MAX and only_greets(first):
             first += (piece := await upstream.content.readany())
         return upstream, first
 
     def _marked(self, headers: Headers) -> Headers:
-        """Appends the conductor's Via header, which is used to detect forwarding loops.
+        """Adds the conductor's Via header, which is used to detect forwarding loops.
 
-        Setting it as an aiohttp session default is not enough, because a client's own Via header
-        would replace the default.
+        aiohttp would add this header by itself, but only if the client sent no Via header.
         """
         return [*headers, *self._session.headers.items()]
 
@@ -213,7 +212,7 @@ class Endpoint:
             self._signs += 1
 
     async def rest(self, upstream: ClientResponse, first: bytes) -> bytes:
-        """Returns the whole response body, including the chunk `first`. Raises EngineFailed."""
+        """Reads the rest of the body, and returns it appended to `first`. Raises EngineFailed."""
         pieces = [first]
         while pieces[-1]:
             pieces.append(await self.more(upstream))
@@ -284,12 +283,11 @@ class Endpoint:
             return None
 
     async def probe(self, late_s: float, on_late: Callable[[], None]) -> None:
-        """Checks the engine's /health, and raises EngineFailed if the check fails.
+        """Requests the engine's /health, and raises EngineFailed if the engine is unhealthy.
 
-        Calls `on_late` after `late_s` seconds without a reply.
+        Calls `on_late` if the reply takes more than `late_s` seconds.
 
-        Open requests are aborted only if the engine hangs. After other failures, they may still
-        finish.
+        If the engine hangs, this method aborts all requests that are open there.
         """
         signs, asked = self._signs, asyncio.ensure_future(self._health())
         try:
@@ -298,7 +296,7 @@ class Endpoint:
                 on_late()
             waited_s, limit_s = late_s, SILENCE_S
             while not await finishes_within(asked, limit_s - waited_s):
-                # A busy SGLang is slow to answer /health, so wait longer if /v1/models still works.
+                # SGLang's /health is slow under load. Keep waiting as long as /v1/models responds.
                 may_extend = self.computes_health and limit_s < COMPUTED_HEALTH_S
                 if not may_extend or not (await self.get("/v1/models")).status:
                     raise asyncio.TimeoutError
@@ -324,7 +322,7 @@ class Endpoint:
                     raise EngineFailed(Failure.ERROR, "its address leads back to this conductor")
                 if answer.status >= 500:
                     raise EngineFailed(Failure.ERROR, f"its health has status {answer.status}")
-        # A timeout can also be an OSError, so re-raise it before the next clause catches it.
+        # TimeoutError may be a subclass of OSError, so it must be handled first.
         except asyncio.TimeoutError:
             raise
         except (ClientError, OSError) as error:
@@ -334,8 +332,8 @@ class Endpoint:
 async def finishes_within(task: asyncio.Future[Any], limit_s: float) -> bool:
     """Waits up to `limit_s` for `task`, and returns whether it is done.
 
-    If the conductor's event loop stalls, a timeout can expire although the engine has replied. The
-    wait is therefore split into short steps, and a stall uses up only one of them.
+    The wait consists of several short timeouts. With a single long timeout, a pause of the
+    conductor's own event loop could make a healthy engine look late.
     """
     for _ in range(WAIT_STEPS):
         if task.done():
@@ -345,12 +343,12 @@ async def finishes_within(task: asyncio.Future[Any], limit_s: float) -> bool:
 
 
 def headers_of(upstream: ClientResponse) -> Headers:
-    """Returns the engine's response headers that are forwarded to the client."""
+    """Returns the headers to forward from an engine's response to the client."""
     return _end_to_end(upstream.headers)
 
 
 def credentials_of(request: web.Request) -> Headers:
-    """Returns the client's authentication headers, for calls to an engine on its behalf."""
+    """Returns the authentication headers of a client request, for reuse in calls to engines."""
     return [(name, request.headers[name]) for name in CREDENTIALS if name in request.headers]
 
 

@@ -40,10 +40,10 @@ class Fit:
 
 
 def fit(base: CostModel, name: str, prefill: Rows, decode: Rows | None) -> Fit:
-    """Fits a cost model to samples, which are rows of PREFILL_COLUMNS and DECODE_COLUMNS.
+    """Returns a copy of the cost model `base`, fitted to measured prefill and decode times.
 
-    Values that the samples do not determine are copied from `base`. Raises InvalidArgument if the
-    samples have too few prompt lengths or the fit is poor.
+    PREFILL_COLUMNS and DECODE_COLUMNS describe the two input tables. Raises InvalidArgument if too
+    few prompt lengths were measured, or if the fit is poor.
     """
     tokens, cached, seconds = prefill.T
     if len(np.unique(tokens)) < LENGTHS_MIN:
@@ -81,10 +81,10 @@ def fit(base: CostModel, name: str, prefill: Rows, decode: Rows | None) -> Fit:
 def factors_of(
     terms: Sequence[Rows], seconds: Rows, units: Rows | None = None, rcond: float | None = None
 ) -> list[float]:
-    """Returns a non-negative least-squares coefficient for each term.
+    """Fits `seconds` as a weighted sum of `terms`, and returns the non-negative weights.
 
-    The fit minimises relative errors. Each residual is divided by `units`, which defaults to
-    `seconds`.
+    The fit minimises the squared relative errors. An error is relative to `seconds`, or to `units`
+    if that argument is given.
     """
     units = seconds if units is None else units
     columns = np.stack(terms, axis=1) / units[:, None]

@@ -41,9 +41,9 @@ REPROBE_S: Final = 0.05
 FORGET_S: Final = 300.0
 # The conductor waits up to GREET_S seconds for the engines to say which models they serve.
 GREET_S: Final = 1.0
-# A request for an unknown model refetches /v1/models, but at most once in ASK_AGAIN_S seconds.
+# If clients ask for an unknown model, the conductor refetches /v1/models at most this often.
 ASK_AGAIN_S: Final = 1.0
-# If /v1/models needs an API key, the list is refreshed this often with a key from a client.
+# If /v1/models needs an API key, the conductor borrows a client's key to fetch it this often.
 LOCKED_S: Final = 10.0
 # `LOGGED` has the level and message to log when an engine stalls, sleeps or goes down.
 LOGGED: Final = {
@@ -69,13 +69,13 @@ class Engine:
     models: dict[str, dict[str, Any]] | None = None
     listed_s: float = -math.inf
     metrics: EngineMetrics = field(default_factory=EngineMetrics)
-    # The conductor polls these URL paths to learn whether the engine is in sleep mode.
+    # `sleep_pages` lists the HTTP routes that report whether the engine is asleep.
     sleep_pages: Sequence[str] = SLEEP_PAGES
     says_asleep: bool = False
     scrapes_begun: int = 0
     # `scrape_applied` is the sequence number of the newest metrics scrape that has finished.
     scrape_applied: int = 0
-    # This was the value of `endpoint.sent` when the engine was last known to be awake.
+    # `sent_while_awake` counts the requests that were sent before the engine was last seen awake.
     sent_while_awake: int = 0
     # Setting `suspected` makes the conductor check the engine's health at once.
     suspected: asyncio.Event = field(default_factory=asyncio.Event)
@@ -85,7 +85,7 @@ class Engine:
     # `generating_s` is when the engine's metrics last showed newly generated tokens.
     generating_s: float = -math.inf
     # `failed_handover_s` says when a decode engine last failed to load this engine's KV.
-    # The dict's key is (the request's URL path, the decode engine's namespaces).
+    # KV transfer failures are tracked per API route and per set of decode engine namespaces.
     failed_handover_s: dict[tuple[str, tuple[bytes, ...]], float] = field(default_factory=dict)
     # `warned_s` is when the conductor last logged a warning about this prefill engine.
     warned_s: float = -math.inf
@@ -151,10 +151,10 @@ class Fleet:
                 task.cancel()
 
     async def serving(self, model: str, credentials: Headers) -> list[Engine]:
-        """Returns the engines that may be able to serve `model`.
+        """Returns the engines that list `model` in /v1/models.
 
-        If no engine lists the model, it could still be a LoRA adapter that loads on demand. Other
-        engines are then returned, preferably those whose model list is unknown.
+        If there are none, returns the engines whose models are unknown. As a last resort it returns
+        all engines, because `model` may be a LoRA adapter that loads on demand.
         """
         now = self._clock()
         known = any(model in (each.models or ()) for each in self.engines)
@@ -192,7 +192,7 @@ class Fleet:
         Sleeping engines are normally left out, because the request would hang there.
         """
         listed = [each for each in engines if each.listed]
-        # If every engine is asleep or down, as during RL training, a request waits for a wake-up.
+        # During RL training all engines may be asleep. The request then waits at one of them.
         if any(map(self.computes, listed)):
             listed = [each for each in listed if self.state(each) is not State.ASLEEP]
         return [each for each in listed if each not in tried]
@@ -205,18 +205,18 @@ class Fleet:
         retried: bool = False,
         trial: bool = True,
     ) -> list[Engine]:
-        """Returns the healthiest engines, sorted with the least busy first.
+        """Returns the healthiest engines, with the least busy first. Ties go to the engine that was
+        used least recently.
 
-        Among equally busy engines, the least recently used comes first. `avoid` names a role, such
-        as "prefill", whose engines are a last resort.
+        `avoid` is an engine role, such as "prefill". Engines with that role are a last resort.
         """
 
         def preference(engine: Engine) -> tuple[bool, bool, State, int]:
-            # A retried request goes to the engines with the fewest recent errors.
+            # For a retry, prefer engines with few recent errors.
             errors = engine.health.errors if retried else 0
             state = self.state(engine)
             # A stalled engine gets an occasional request, to test whether it produces tokens again.
-            # Only a token proves recovery, so callers that do not see tokens pass `trial=False`.
+            # `trial=False` means that this request cannot show whether the engine produces tokens.
             rank = State.STALLED if state is State.ON_TRIAL and not trial else state.rank
             return not rank.up, engine.role == avoid, rank, errors
 
@@ -226,15 +226,16 @@ class Fleet:
         return sorted(chosen, key=lambda each: (each.endpoint.running, each.sent_s))
 
     async def list_models(self, headers: Headers) -> list[Page]:
-        """Fetches /v1/models from every engine that is not down, or from all if all are down.
+        """Fetches /v1/models from the engines.
 
-        Slow engines are included, because one of them may be the only engine with some model.
+        Engines that are down are normally skipped. Slow engines are asked, because they may have a
+        model that no other engine has.
         """
         asked = self._reachable() or self.engines
         return await asyncio.gather(*(self._list(each, headers) for each in asked))
 
     def observe(self, engine: Engine, event: Event, reason: str = "") -> None:
-        """Applies an event to the engine's health, and logs when it stops or resumes serving."""
+        """Updates an engine's health after `event`. Logs if the engine stops or resumes serving."""
         now = self._clock()
         before = engine.health.state(now)
         engine.health.observe(event, now)
@@ -287,7 +288,7 @@ class Fleet:
         number = next(i for i in itertools.count() if i not in taken)
         self._conductor.make_room(number)
         engine = self._known[url] = Engine(number, url, role, Endpoint(url, session))
-        # Engine ids are reused, so forget the cached prefixes of the last engine with this id.
+        # A removed engine may have had this number. Do not inherit its cached prefixes.
         self.forget_cache(engine)
         return engine
 
@@ -296,7 +297,7 @@ class Fleet:
 
         A late response or a broken connection triggers the next check early.
         """
-        # SGLang's /health normally takes 1 s, so allow for each engine's usual response time.
+        # `usual_s` is how long this engine's /health normally takes, for example 1 s on SGLang.
         usual_s = 0.0
         while True:
             engine.suspected.clear()
@@ -309,10 +310,10 @@ class Fleet:
                 await self.scrape(engine)
             except EngineFailed as error:
                 # If the conductor itself is out of sockets or memory, the engine is not to blame.
-                # An unusable IPv6 address gives the same error as running out of ports.
-                # An engine that has never passed a health check is marked down, whatever the error.
+                # An engine with an unusable IPv6 address makes the conductor seem out of ports.
+                # If the engine has never passed a health check, blame it for every kind of error.
                 if error.kind is not Failure.SHORTAGE or engine.passed_s == math.inf:
-                    # The engine may restart with new routes, such as /is_sleeping. Try them again.
+                    # The engine may restart with sleep mode enabled, so resume polling for sleep.
                     engine.sleep_pages = SLEEP_PAGES
                     self.observe(engine, Event.FAILED, str(error))
             except Exception as error:  # An uncaught error would end this monitoring task silently.
@@ -341,9 +342,8 @@ class Fleet:
     async def scrape(self, engine: Engine, credentials: Headers = ()) -> None:
         """Refreshes the engine's metrics, model list and sleep state.
 
-        Two calls can overlap, and the older one must not overwrite the newer one's results. For
-        example, a slow call sees the engine awake, and a later call sees it asleep. If the slow
-        call finishes last, its metrics and sleep state are discarded.
+        Calls can overlap. If a newer call finishes first, the older call discards its stale metrics
+        and sleep state.
         """
         running, sent = engine.endpoint.running, engine.endpoint.sent
         number = engine.scrapes_begun = engine.scrapes_begun + 1

@@ -16,7 +16,7 @@ from typing import Final
 
 BUSY_S: Final = 1.0  # An engine that has reported overload is avoided for this long.
 DOWN_S: Final = 10.0  # An engine stays down for at least this long after its last failure.
-# A stalled engine is sent one request at this interval, to test whether it has recovered.
+# Every TRIAL_S seconds, a stalled engine gets one request to test whether it has recovered.
 TRIAL_S: Final = 60.0
 # An engine is marked down after it fails this many valid requests in a row.
 STRIKES_MAX: Final = 3
@@ -32,15 +32,15 @@ class State(IntEnum):
     BUSY = auto()  # The engine has just reported overload.
     # A response was late or truncated, so the engine must pass a health check again.
     SUSPECT = auto()
-    STALLED = auto()  # The engine passes its probes, but produces no first tokens.
+    STALLED = auto()  # The engine passes health checks, but new requests get no tokens.
     ASLEEP = auto()  # The engine is asleep or paused, so requests would wait there.
-    DOWN = auto()  # The engine has failed a probe, or fails requests that other engines answer.
+    DOWN = auto()  # A health check or several valid requests have failed on this engine.
 
     @property
     def rank(self) -> State:
-        """Returns the state that is used to rank the engine for routing.
+        """Returns the state that routing uses to compare engines.
 
-        ON_TRIAL ranks as HEALTHY, because the engine needs a request to show that it has recovered.
+        An engine on trial is treated as healthy, so that it gets a request and can prove itself.
         """
         return State.HEALTHY if self is State.ON_TRIAL else self
 
@@ -59,8 +59,9 @@ class Event(Enum):
     NO_ROOM = auto()
     SLEEPS = auto()
     AWAKE = auto()
-    NO_TOKENS = auto()  # A first token is far overdue, or several clients gave up waiting for one.
-    # The conductor has sent a generation request to the engine.
+    # The engine is very late with a first token, or several clients gave up waiting.
+    NO_TOKENS = auto()
+    # The SENT event occurs when the conductor sends the engine a generation request.
     SENT = auto()
     FIRST_TOKEN = auto()
 
@@ -125,9 +126,9 @@ class Health:
         return self._strikes >= STRIKES_MAX
 
     def count_abandoned(self) -> bool:
-        """Records that a client disconnected while its first token was overdue.
+        """Counts a client that gave up waiting for a late response.
 
-        Returns True if the caller should report Event.NO_TOKENS.
+        Returns True if too many clients in a row gave up. The caller then reports Event.NO_TOKENS.
         """
         self._abandoned += 1
         return self._abandoned >= ABANDONED_MAX

@@ -37,7 +37,7 @@ LOOK_MOST_S: Final = 1.0
 COMPARE_S: Final = 5.0
 RETRY_S: Final = 0.5  # While no master answers, the conductor retries at this interval.
 REPLICATE_S: Final = 10.0  # `REPLICATE_S` is the timeout of a Replicate call to the master.
-# At most this many prefixes are being replicated at once. Further replications are skipped.
+# The conductor skips replicating a prefix if this many replications are already running.
 REPLICATING_MAX: Final = 16
 TROUBLE: Final = (grpc.aio.AioRpcError, asyncio.TimeoutError)
 
@@ -46,9 +46,9 @@ TROUBLE: Final = (grpc.aio.AioRpcError, asyncio.TimeoutError)
 class Held:
     """Says how many leading tokens of a prompt are cached in the store."""
 
-    # `beside` maps each engine to the number of prompt tokens cached on its local store node.
+    # For each engine, `beside` says how many of the prompt's tokens its local store node has.
     beside: dict[Identity, int] = field(default_factory=dict)
-    # Every engine can load at least this many of the prompt's tokens from the cluster.
+    # `anywhere` is the length of the cached prefix that every engine can load, in tokens.
     anywhere: int = 0
 
 
@@ -80,7 +80,7 @@ class Holders:
         )
         self._masters = Masters(addresses, ca, REPLICATE_S, log)
         self._trouble = self._copy_trouble = ""
-        self._answers = False  # `_answers` is True if the current master answered its last call.
+        self._answers = False  # `_answers` is True if the last call to the master succeeded.
         self._background: list[asyncio.Future[None]] = []
         # `_specs` maps each namespace id to the settings needed to compute its block keys.
         self._specs: dict[bytes, BlockSpec] = {}
@@ -88,7 +88,7 @@ class Holders:
         # `_strays` has the node addresses that were already logged as unknown to the master.
         self._strays: set[str] = set()
         self._replicating: dict[tuple[str, bytes], asyncio.Future[None]] = {}
-        # `replicated` counts the prefixes that the master has agreed to copy to an engine's node.
+        # `replicated` counts the replication requests that the master has accepted.
         self.replicated = 0
 
     def _within(self, timeout_s: float) -> dict[str, Any]:
@@ -136,7 +136,7 @@ class Holders:
                 await self.look()
 
     def _leave(self, index: int | None = None) -> None:
-        """Fails over to another master, and forgets the old master's list of nodes."""
+        """Switches to another master, and clears the cached node list."""
         self._masters.fail_over(index)
         self._nodes, self._answers = [], False
 
@@ -163,7 +163,10 @@ class Holders:
         self._nodes = list(nodes.nodes)
 
     def node_of(self, engine: Identity) -> str:
-        """Returns the address of the engine's local store node, or "" if it has no usable one."""
+        """Returns the address of the engine's local store node.
+
+        Returns "" if that node is draining or is suspected to be down.
+        """
         nodes = self._nodes_of(engine)
         well = [node.address for node in nodes if not (node.suspect or node.draining)]
         return next(iter(well), "") if nodes else engine.node
@@ -207,7 +210,7 @@ class Holders:
 
     def _sources(self, engine: Identity, engines: Sequence[Identity | None]) -> list[Identity]:
         """Returns the namespaces that `engine` can load blocks from, each with its KV layout."""
-        # Block keys depend on the writer's KV layout. If it is unknown, use this engine's layout.
+        # If no known engine writes to a namespace, assume that it has the KV layout of `engine`.
         writers = {each.namespace: each for each in (*engines, engine) if each}
         return [
             writers.get(name) or Identity(name, "", "", engine.groups[:1])
@@ -250,10 +253,10 @@ class Holders:
         return engine.groups or (plain,)
 
     def _keys(self, engine: Identity, tokens: Any, primary: bool = False) -> list[Any]:
-        """Returns the prompt's 32-byte block keys, as one array per KV cache group.
+        """Returns the prompt's block keys, as one array per KV cache group.
 
-        Each array has the shape (TP ranks, blocks, 32). With `primary=True`, only the first group
-        and rank 0 are included.
+        Each array has the shape (TP ranks, blocks, 32 bytes). `primary=True` limits the result to
+        rank 0 of the first group.
         """
         spec, found = self._specs[engine.namespace], []
         chain = make_keys(spec, tokens).array
@@ -265,9 +268,9 @@ class Holders:
         return found
 
     async def _match(self, stub: Any, sources: Sequence[Identity], tokens: Any) -> dict[int, int]:
-        """Returns the cached prefix length, in tokens, for each node number.
+        """Asks the master how many of the prompt's leading tokens each node has cached.
 
-        `sources` lists the namespaces to search. A block may be in any of them.
+        The search covers all namespaces in `sources`. The result is keyed by node number.
         """
         # Skip any namespace that has disappeared from the master's list since the lookup began.
         sources = [each for each in sources if each.namespace in self._specs]
@@ -292,9 +295,9 @@ class Holders:
         return [node for node in self._nodes if engine.host and node.host == engine.host]
 
     def _name_strays(self, engines: Collection[Identity]) -> None:
-        """Warns if an engine is configured with a store node that the master does not know.
+        """Warns once if the master does not know an engine's configured store node.
 
-        Such an address is ignored when placing blocks and routing requests. It is logged only once.
+        Block placement and routing both ignore an unknown node.
         """
         for node in {each.node for each in engines if each.node and not self._nodes_of(each)}:
             if node not in self._strays:
@@ -313,7 +316,7 @@ class Holders:
         refused = isinstance(error, grpc.aio.AioRpcError) and error.code().name == "UNAUTHENTICATED"
         if refused and self._token.secrets[0]:
             why = "it refuses the token of --token-file"
-        # An error that mentions HTTP suggests that --master points to a plain HTTP port, not gRPC.
+        # If the error mentions HTTP, the user probably gave --master an HTTP port by mistake.
         if "http" in why.lower():
             why += "; this must be the master's port for gRPC, 7501 by default"
         self._report(f"the master does not answer, routing by history: {why}")
@@ -326,10 +329,9 @@ class Holders:
 
 
 def _leading_runs(chains: Sequence[Any]) -> dict[int, int]:
-    """Returns how many of the prompt's leading blocks each node holds.
+    """Returns how many of the prompt's leading blocks each node holds, in any namespace.
 
-    The prompt was looked up in several namespaces, and `chains` has the master's reply for each.
-    A node holds a block if any of the replies says so.
+    `chains` has one list of block locations for each namespace.
     """
     runs: dict[int, int] = {}
     for block, located in enumerate(zip(*chains, strict=True)):

@@ -19,17 +19,17 @@ from kvstore.conductor.cost import CostModel
 from kvstore.conductor.fit import factors_of
 
 WINDOW: Final = 200  # Each latency formula is fitted to at most this many recent measurements.
-# With fewer than 5 latency samples, the initial cost model is only scaled up or down as a whole.
+# A full regression needs this many samples. Until then, only one overall scale factor is learned.
 FITTED_FROM: Final = 5
 ROUNDS: Final = 5  # A fit runs this many rounds of iteratively reweighted least squares.
 # A latency sample gets less weight in the fit if it is more than 5% away from the prediction.
 NOISE: Final = 0.05
 # This `rcond` value for numpy's lstsq keeps the fit stable when terms are nearly collinear.
 ALIKE: Final = 0.005
-# A learned cost of zero would make routing ignore cache hits or load, so `FLOOR` sets a minimum.
+# `FLOOR` keeps learned costs above zero, so that cache hits and load always affect routing.
 FLOOR: Final = 0.01
 # The default cost model describes no real hardware, so it is never used to reject requests.
-# Until latencies are measured, these made-up costs favour engines with cache hits and little load.
+# The default costs are invented. They make routing prefer cache hits and lightly loaded engines.
 UNKNOWN: Final = CostModel(
     name="unknown",
     source="nothing yet",
@@ -47,10 +47,10 @@ UNKNOWN: Final = CostModel(
 
 
 def prefill_terms(tokens: int, cached: int, copied: int, steps: int = 0) -> list[float]:
-    """Returns the regression features that predict the duration of one prefill.
+    """Returns the regression features for predicting the duration of one prefill.
 
-    For a non-streamed request, the measured time also includes decoding. `steps` is then the number
-    of decode steps.
+    A non-streamed request can only be timed as a whole, including its decode steps. For such a
+    request, pass the number of decode steps as `steps`.
     """
     return [1, tokens, tokens - cached, tokens * tokens - cached * cached, copied, steps]
 
@@ -58,8 +58,9 @@ def prefill_terms(tokens: int, cached: int, copied: int, steps: int = 0) -> list
 class Formula:
     """A linear regression model that predicts a duration.
 
-    `start` has the initial weights. The `floored` argument lists the indices of the weights that
-    must stay positive.
+    start: the initial weights.
+
+    floored: the indices of the weights that must stay positive.
     """
 
     def __init__(self, start: Sequence[float], floored: Sequence[int] = ()) -> None:
@@ -70,7 +71,7 @@ class Formula:
 
     @property
     def fitted(self) -> bool:
-        """Returns whether there are enough samples to fit each regression weight separately."""
+        """Returns whether enough samples have been collected for a full regression."""
         return len(self._samples) >= FITTED_FROM
 
     def observe(self, terms: Sequence[float], seconds: float) -> None:
@@ -126,12 +127,12 @@ class Learner:
 
     @property
     def knows_ttft(self) -> bool:
-        """Returns whether the TTFT prediction is reliable enough to reject requests."""
+        """Returns whether the TTFT prediction is reliable enough for admission control."""
         return self._given or self.prefill.fitted
 
     @property
     def knows_tbt(self) -> bool:
-        """Returns whether the TBT prediction is reliable enough to reject requests."""
+        """Returns whether the TBT prediction is reliable enough for admission control."""
         return self._given or self.step.fitted
 
     @property
@@ -176,7 +177,7 @@ class Learner:
         self._decodes_s.append(seconds)
 
     def decode_s(self) -> float:
-        """Returns the 90th percentile of recent decode durations, or DECODE_S if there are few."""
+        """Returns the p90 of recent decode times. With too few samples, returns DECODE_S."""
         if len(self._decodes_s) < FITTED_FROM:
             return DECODE_S
         return sorted(self._decodes_s)[len(self._decodes_s) * 9 // 10]

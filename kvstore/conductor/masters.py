@@ -19,7 +19,7 @@ import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
 
-# Each gRPC channel gets its own connection, so that it does not inherit an old reconnect backoff.
+# By default, gRPC channels share connections and their reconnect delays. This option stops that.
 OWN_CONNECTION: Final = (("grpc.use_local_subchannel_pool", 1),)
 
 
@@ -54,10 +54,10 @@ class Masters:
         return grpc.aio.secure_channel(address, self._credentials, OWN_CONNECTION)
 
     async def find_better(self, within: Mapping[str, Any]) -> int | None:
-        """Returns the index of the master that sees the most live nodes.
+        """Looks for a master that sees more live nodes than the current master does.
 
-        Returns None if the current master sees just as many, or does not answer. The `within` dict
-        has the keyword arguments for the gRPC calls.
+        Returns the best one's index, or None. If the current master does not answer, the result is
+        None. `within` has the keyword arguments for the gRPC calls.
         """
         current = self._index
         heard = await asyncio.gather(*(self._nodes_heard(each, within) for each in self.addresses))

@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 # `TOKENS` has the typical token count of one image, clip or file, regardless of its size in bytes.
 TOKENS: Final = {"image": 1024, "audio": 1024, "file": 2048, "video": 4096}
-# Once a prompt's media add up to 65,536 tokens, each further item is counted as only 8 tokens.
+# This limit caps the estimated media tokens per prompt. Beyond it, each item counts as 8 tokens.
 MEDIA_TOKENS_MAX: Final = 1 << 16
 DIGEST_TOKENS: Final = 8
 TOKEN_BYTES: Final = 4  # Without a tokenizer, every 4 bytes of text count as one token.
@@ -46,7 +46,7 @@ _KINDS: Final = {
 }
 # These fields of messages and tool results can contain nested content parts.
 _NESTING: Final = ("content", "output")
-# Clients move the `cache_control` field on every chat turn, so prefix matching ignores it.
+# Prefix matching ignores `cache_control`, since clients put it on a different message each turn.
 _UNSTABLE: Final = "cache_control"
 
 
@@ -114,10 +114,10 @@ def cut_at_media(messages: list[Any]) -> tuple[list[Any], list[Piece]]:
 
 
 def estimate(pieces: Iterable[Piece], tokens_max: int) -> tuple[npt.NDArray[np.uint32], int]:
-    """Makes up token ids for text and media, without a tokenizer.
+    """Converts text and media to at most `tokens_max` fake token ids, without a tokenizer.
 
-    Equal content gets equal ids, so prefix matching still works. Returns at most `tokens_max` ids,
-    and how many of them stand for media.
+    Equal content gets equal ids, so prefix matching still works. Returns the ids and the number of
+    media tokens among them.
     """
     packed, of_media = bytearray(), 0
     for piece in pieces:

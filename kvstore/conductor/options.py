@@ -16,9 +16,9 @@ from kvstore.errors import InvalidArgument
 ROLES: Final = ("engine", "prefill", "decode")  # The role "engine" runs both prefill and decode.
 # For a URL such as dns+http://NAME:8000, each IP address of NAME is a separate engine.
 DNS: Final = "dns+"
-# With fewer than LOCAL_TOKENS uncached tokens, the decode engine runs the prefill itself.
+# A prompt may skip the prefill engines if it has fewer than this many uncached tokens.
 LOCAL_TOKENS: Final = 256
-# Request bodies are limited, because each is held in memory and parsing it blocks the event loop.
+# A request body has a size limit, because a huge body would use up memory and block the event loop.
 BODY_MAX: Final = "64MiB"
 # The conductor's prefix index holds up to this many blocks, at about 150 bytes each.
 REMEMBERED_BLOCKS: Final = 1 << 20

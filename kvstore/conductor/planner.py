@@ -44,10 +44,10 @@ class Planner:
             for each in engines
             if each.identity in prompt.held.beside
         }
-        # If an earlier attempt finished the prefill, any engine can load the whole prompt's KV.
+        # This is a retry after a finished prefill, so treat the whole prompt as cached everywhere.
         if context.transfer_params is not None:
             held = {each.number: len(prompt.tokens) // size for each in engines}
-        # Predictions can be wrong. If all engines are idle, admit any prompt that may meet the SLO.
+        # Predictions can be wrong, so an idle cluster accepts any prompt that might meet the SLO.
         loaded = any(each.queue.flights or each.queue.others_running for each in engines)
         may_refuse = not context.attempts and (loaded or bool(self.why_never(prompt)))
         return Outlook(
@@ -98,7 +98,7 @@ class Planner:
 
         Returns the reason if so, and "" otherwise.
         """
-        # The number of media tokens is only a guess, so it must not cause a permanent rejection.
+        # Leave out the media tokens, because their number is only a guess.
         tokens = len(prompt.tokens) - prompt.media_tokens
         return self.why_never_for(prompt.base_model, tokens, min(cached, tokens))
 
@@ -110,7 +110,8 @@ class Planner:
         given = self._options.cost
         if given is None or self._options.admission == "none":
             return ""
-        # This rejection is permanent, so the user's cost model and the learned one must agree.
+        # Both the configured and the learned cost model must predict an SLO violation.
+        # A wrong rejection here is costly, because the client is told not to retry.
         return why_unattainable(self._objectives, given, tokens, cached) and why_unattainable(
             self._objectives, self.learners[model].cost(), tokens, cached
         )

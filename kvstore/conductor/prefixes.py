@@ -22,7 +22,7 @@ class Prefixes:
         self._holders: OrderedDict[Hashable, int] = OrderedDict()
 
     def grow(self) -> None:
-        """Extends the index by one instance."""
+        """Makes room in the prefix index for one more engine instance."""
         self._instances += 1
         self._all = (1 << self._instances) - 1
 

@@ -35,7 +35,7 @@ from kvstore.transfer import Transfer, Transfers
 from kvstore.types import Status
 
 WRITER_SIZES: Final = (1, 2, 4, 8, 16)
-# Limit the keys checked for sliding-window and recurrent layers, to keep a lookup near 1 ms.
+# To stay near 1 ms, a lookup checks only about this many sliding-window and recurrent keys.
 _SUFFIX_KEYS_MAX: Final = 16384
 _TOKENS_MAX: Final = 1 << 62
 
@@ -43,13 +43,14 @@ KeyArray = npt.NDArray[np.uint8]
 
 
 class GroupMatch:
-    """The result of a lookup, which says which of a prompt's blocks are cached in each KV group.
+    """Says which of a prompt's blocks a lookup found in each KV group.
 
     The blocks are not leased, so the store may evict them before they are loaded.
 
     `answered` is false if the store was unreachable. Every block then counts as a miss.
-    `disk_tokens` is the number of matched tokens that were only on an SSD. It is 0 for a repeated
-    lookup (`again=True`).
+
+    `disk_tokens` counts the matched tokens that were only on an SSD. It is 0 if the lookup was made
+    with `again=True`.
     """
 
     __slots__ = ("_keys", "_writers", "answered", "disk_tokens")
@@ -64,13 +65,14 @@ class GroupMatch:
         self.disk_tokens = 0
 
     def writers(self, group: int) -> npt.NDArray[np.uint16]:
-        """Returns the number of TP shards of each block in the KV group. The number is 0 if any of
-        the block's shards is missing.
+        """Returns how many TP ranks wrote a shard of each block in the KV group. A missing or
+        incomplete block has the value 0.
         """
         return self._writers[group]
 
     def longest(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
-        """Returns the length of the longest prefix that is cached in every KV group, in tokens.
+        """Returns the length of the cache hit in tokens. The hit is the longest prefix that is
+        cached in every KV group.
 
         The length is a multiple of every group's block size. Returns 0 if the engine already has
         that whole prefix.
@@ -102,8 +104,9 @@ class GroupMatch:
     def spans(
         self, tokens: int, tables: Sequence[Sequence[int]], *, computed: int = 0
     ) -> list[Span]:
-        """Returns which blocks to load into which pages, for a hit of `tokens` tokens. Get `tokens`
-        from `longest`, and pass the result to `GroupCache.load`.
+        """Maps the blocks of a cache hit to the engine's pages, for use with `GroupCache.load`.
+
+        tokens: the length of the hit, as returned by `longest`.
 
         tables: the request's page table for each group. Only entries that the hit needs are read.
 
@@ -134,7 +137,7 @@ class GroupMatch:
     def _counted_pages(
         self, tokens: int, tables: Sequence[Sequence[int]], computed: int
     ) -> Sequence[int]:
-        """Returns the GPU pages that the hit statistics cover. Only one KV group is covered."""
+        """Returns the pages that a cache hit fills in the primary KV group, for hit statistics."""
         size = self._keys.groups[self._keys.primary].block_tokens
         return tables[self._keys.primary][computed // size : tokens // size]
 
@@ -156,7 +159,7 @@ class GroupMatcher:
                 for group in sharded
             )
         ]
-        # kvstore 0.4.0 and older saved duplicate KV once per rank, so look for those copies too.
+        # Up to kvstore 0.4.0, ranks with identical KV each saved a copy. Search for those copies.
         readable = [keys.spec.world_size, *others]
         self._sizes = [
             list(dict.fromkeys([keys.own_size(number), *(readable if group in sharded else ())]))
@@ -164,34 +167,34 @@ class GroupMatcher:
         ]
         divisions = {(group.kv_heads, group.shards or group.kv_heads) for group in sharded}
         self._mixed_sizes = bool(others) and len(divisions) > 1
-        # Put full attention first, because the server takes the prefix length from the first group.
+        # The server finds the prefix length in the first KV group, so full attention goes first.
         self._order = sorted(range(len(keys.groups)), key=lambda number: number != keys.primary)
 
     def start(
         self, chain: KeyArray, *, again: bool, gaps: bool, counts_hit: bool = True
     ) -> PendingMatch:
-        """Starts a prefix lookup in the background. Keys beyond BATCH_BLOCKS_MAX are ignored.
+        """Starts a background prefix lookup of at most BATCH_BLOCKS_MAX keys.
 
-        If `counts_hit` is False, the caller must update the hit statistics with `count_hit`.
+        The lookup normally updates the hit statistics. With `counts_hit=False`, the caller must do
+        that by calling `count_hit`.
         """
         keys = self._keys
         counted = keys.groups[keys.primary].whole_prefix and not again
 
         def ask_again(match: GroupMatch) -> Transfer[GroupMatch] | None:
-            """Repeats the lookup with more TP sizes, or returns None if that cannot help.
+            """Starts a second lookup for blocks that were saved at other TP sizes.
 
-            A block's key depends on its number of TP shards. The first lookup tries only the TP
-            sizes that had hits in the first KV group. It can miss a group that has more KV heads
-            and therefore more shards.
+            Returns None if the first lookup was sufficient. The module docstring has an example.
             """
             if not self._lacks_sizes(match):
                 return None
-            # If the first KV group lists just one TP size, the server tries all sizes for the rest.
+            # Ask for just one TP size in the primary KV group.
+            # The server then tries every TP size in the other KV groups.
             sizes = [own[:1] if i == keys.primary else own for i, own in enumerate(self._sizes)]
 
             def joined(rest: GroupMatch) -> None:
                 rest._writers[keys.primary] = match.writers(keys.primary)
-                # Merge the hits of both lookups, in case the second lookup failed.
+                # This second lookup may have failed, so keep the hits from the first lookup.
                 for number, row in enumerate(rest._writers):
                     np.copyto(row, match.writers(number), where=row == 0)
                 rest.answered, rest.disk_tokens = match.answered, match.disk_tokens
@@ -246,11 +249,12 @@ class GroupMatcher:
         return match.longest() < end or not all(match.writers(i).any() for i in self._order)
 
     def _window(self, number: int) -> int:
-        """Returns the size of the KV group's attention window, or 0 for full attention. The unit is
-        `spec.block_tokens`.
+        """Returns the KV group's attention window plus a margin.
+
+        The result is in units of `spec.block_tokens`. Returns 0 for full attention.
         """
         group, keys = self._keys.groups[number], self._keys
-        # Add a margin, because a cache hit must end before the prompt's last token.
+        # The engine recomputes the prompt's last token, so it may need slightly older blocks.
         tokens = 0 if group.whole_prefix else max(group.window_tokens, 1) + keys.unit
         return min(-(-tokens // keys.spec.block_tokens), _core.BATCH_BLOCKS_MAX)
 
@@ -262,8 +266,9 @@ class GroupMatcher:
             self._count_incomplete(match, tokens)
 
     def count(self, chain: KeyArray, match: GroupMatch) -> None:
-        """Records a lookup in the hit statistics. The server usually does this itself, but it
-        cannot for some models, such as those without full attention.
+        """Adds a lookup to the hit statistics.
+
+        This is for lookups that the server cannot count, as when a model has no full attention.
         """
         if not match.answered:
             return
@@ -275,10 +280,10 @@ class GroupMatcher:
             self._native.count_lookup(asked, codes, chain=True, were_read=False)
 
     def _count_incomplete(self, match: GroupMatch, tokens: int) -> None:
-        """Reports unusable blocks that the server has counted as hits.
+        """Tells the server how many of its reported hits were unusable.
 
-        The server's count covers only one KV group. If that group has 10 cached blocks but another
-        group has only 6, then 4 blocks are unusable.
+        The server counts hits in only one KV group, but the engine needs all groups. If the server
+        counted 10 blocks and another group has only 6, then 4 hits were unusable.
         """
         keys, group = self._keys, self._keys.primary
         found = int(np.append(match.writers(group) == keys.own_size(group), False).argmin())
@@ -287,10 +292,10 @@ class GroupMatcher:
             self._native.count_unread("incomplete", max(0, lacking))
 
     def _reaches(self, blocks: int) -> list[int]:
-        """Returns how many blocks to look up in each KV group, or 0 for no limit.
+        """Returns how far back from the end of the cached prefix to search in each KV group.
 
-        Sliding-window and recurrent layers need only the end of the cached prefix, so skipping
-        their earlier blocks saves time. A block here has `spec.block_tokens` tokens.
+        Sliding-window and recurrent layers need only the last blocks, so a short search saves time.
+        The distances are in units of `spec.block_tokens`, and 0 means no limit.
         """
         keys, size = self._keys, self._keys.spec.block_tokens
         partial = [i for i, group in enumerate(keys.groups) if not group.whole_prefix]

@@ -48,8 +48,8 @@ _GROUP_TAG: Final = b"kvstore.group.v1"
 
 @dataclass(frozen=True, slots=True)
 class KVGroup:
-    """Describes layers that have the same kind of KV and share a page table, like a KV cache group
-    in vLLM. Each pipeline stage has its own groups.
+    """The equivalent of a KV cache group in vLLM: a set of layers that have the same kind of KV and
+    share a page table. Each pipeline stage has its own groups.
 
     kind: "full" (full attention), "latent" (MLA), "window" (sliding window), "chunk" (chunked
         attention) or "state" (recurrent). Latent KV is the same on all ranks, and is stored once.
@@ -123,12 +123,13 @@ class KVGroup:
 
     @property
     def head_bytes(self) -> int:
-        """Returns the size of one head's K or V in a block, or 0 if the layout is unknown."""
+        """Returns the size of one head's K or V within a block. A custom `layout` gives 0."""
         return 0 if self.layout else self.block_tokens * self.head_dim * DTYPE_BYTES[self.dtype]
 
     def first_needed(self, tokens: Any) -> Any:
-        """Returns the index of the first block that the engine needs to resume after `tokens`
-        tokens. For example, sliding-window layers need no blocks from before their window. `tokens`
+        """Returns the index of the first block to load for a cache hit of length `tokens`.
+
+        Full attention starts at block 0, whereas a sliding window skips the older blocks. `tokens`
         may be an int or an array.
         """
         if self.kind == "window":
@@ -207,8 +208,8 @@ class GroupSpec(BlockSpec):
 class Span:
     """A range of blocks to save or load in one KV group. `pages[i]` holds block `first + i`.
 
-    writers: the number of TP shards of each block to load. `GroupMatch.spans` sets this. The
-        default is this engine's own number of shards.
+    For a load, `writers` says how many TP ranks wrote each block. `GroupMatch.spans` fills it in.
+    By default, the blocks are assumed to be sharded as in this engine.
     """
 
     group: int
@@ -235,12 +236,13 @@ class GroupKeys:
         self.groups = tuple(spec.groups) if isinstance(spec, GroupSpec) else (_only_group(spec),)
         # `unit` is the smallest number of tokens that fills whole blocks in every KV group.
         self.unit = math.lcm(*(group.block_tokens for group in self.groups))
-        # `primary` is the only KV group that `match_prefix` sees. Its keys omit the group number.
+        # `primary` is the KV group with unmodified keys. `match_prefix` searches only this group.
         self.primary = next((i for i, g in enumerate(self.groups) if g.whole_prefix), 0)
 
     def own_size(self, group: int) -> int:
-        """Returns how many different shards this engine stores for each block of the KV group. For
-        example, 8 TP ranks with 2 KV heads store only 2, because the other ranks hold duplicates.
+        """Returns the number of distinct TP shards in each block of the KV group.
+
+        For example, a model with 2 KV heads has only 2 distinct shards, even at TP 8.
         """
         about, ranks = self.groups[group], self.spec.world_size
         most = 1 if about.kind == "latent" else about.shards or about.kv_heads or ranks
@@ -259,15 +261,13 @@ class GroupKeys:
         return self.spec.rank * self.own_size(group) % self.spec.world_size == 0
 
     def step(self, group: int) -> int:
-        """Returns how many of the prompt's hashes one block of the KV group covers. For example,
-        with a hash every 16 tokens, a 64-token block covers 4.
-        """
+        """Returns the KV group's block size as a multiple of `spec.block_tokens`."""
         return self.groups[group].block_tokens // self.spec.block_tokens
 
     def mask(self, group: int) -> bytes:
-        """Returns the mask that is XORed into a prompt's keys to give this KV group its own keys.
+        """Returns the XOR mask that turns a prompt's keys into the keys of this KV group.
 
-        A key ends with the TP rank and TP size, and the mask leaves those bytes unchanged.
+        The mask does not change a key's last bytes, which hold the TP rank and TP size.
         """
         return _mask(None if group == self.primary else group).ljust(KEY_BYTES, b"\0")
 
@@ -292,8 +292,8 @@ def shard_keys(
 ) -> npt.NDArray[np.uint8]:
     """Returns a KV group's block keys as an array of shape (ranks, blocks, 32).
 
-    `ends` has each block's prefix hash, and `size` is the TP size. Pass `group=None` to get keys
-    without a group number.
+    `ends` holds the prefix hash of each block. `group` is the group's number, or None for the
+    primary group. `size` is the TP size.
     """
     words = ends.copy()
     words.view(np.uint32)[:, -1] = 0
@@ -323,6 +323,6 @@ def _only_group(spec: BlockSpec) -> KVGroup:
         dtype=spec.dtype,
         layout=spec.layout,
         block_bytes=spec.block_bytes if spec.opaque else 0,
-        # With a plain BlockSpec, every rank stores its own KV heads, as `Store.put` does.
+        # Give every TP rank its own shard, to be compatible with `Store.put`.
         shards=max(spec.world_size, spec.kv_heads),
     )

@@ -41,8 +41,10 @@ Numbers = npt.NDArray[np.int64]
 
 @dataclass(frozen=True, slots=True)
 class Band:
-    """Describes consecutive layers that are transferred together. Within each stored block, they
-    take `length` bytes from offset `first`. `pages` points to the engine's KV for these layers.
+    """Describes consecutive layers that are transferred together.
+
+    `first` and `length` give their byte range within a stored block. `pages` points to their KV in
+    the engine.
     """
 
     layers: range
@@ -54,13 +56,13 @@ class Band:
 def bands_of(form: BlockSpec, views: list[list[Any]], part_bytes: int) -> list[Band]:
     """Splits the layers in `views` into groups that are transferred together.
 
-    A block has one checksum for every `part_bytes` bytes, and a checksum may cover several layers.
-    Layers that share a checksum can only be verified together, so they go into the same group.
+    Layers that share a checksum must be verified together, so they form one group. `part_bytes` is
+    the number of bytes that one checksum covers.
     """
     assert form.block_bytes is not None
     sizes = [form.block_bytes // len(views)] * len(views)
     # If the spec gives only a block's total size, get the layer sizes from the engine's arrays.
-    # If the layer sizes do not add up to a block, all layers are transferred together.
+    # If the layer sizes disagree with the block size, fall back to transferring whole blocks.
     if form.opaque:
         sizes = [sum(getattr(a, "nbytes", 0) // a.shape[0] for a in arrays) for arrays in views]
         if sum(sizes) != form.block_bytes:
@@ -79,8 +81,9 @@ def bands_of(form: BlockSpec, views: list[list[Any]], part_bytes: int) -> list[B
 
 @dataclass(frozen=True, slots=True)
 class LayerCall:
-    """Holds the arguments of a layer-wise save or load. The timeout applies to each copy
-    separately, not to the whole transfer.
+    """Holds the arguments of a layer-wise save or load.
+
+    Such a transfer consists of many copy operations, and each one may take up to `timeout_ns`.
     """
 
     thread: Executor
@@ -92,7 +95,7 @@ class LayerCall:
 class _Steps(Generic[T]):
     """The base class of layer-wise transfers, which run as a series of tasks on an executor.
 
-    Ctrl-C cancels a transfer during `wait`. The interrupt is raised after all copying has stopped.
+    On Ctrl-C, `wait` cancels the transfer, waits for copying to stop, and raises KeyboardInterrupt.
     """
 
     def __init__(self, call: LayerCall) -> None:
@@ -100,7 +103,7 @@ class _Steps(Generic[T]):
         self._timeout_ns = call.timeout_ns
         self._began_s = time.monotonic()
         self._cancelled = False
-        # `_changed` guards `_ended_s`, `_result` and `_error`.
+        # The `_changed` lock protects `_ended_s`, `_result` and `_error`.
         self._changed = threading.Condition()
         self._ended_s: float | None = None
         self._result: T | None = None
@@ -156,7 +159,7 @@ class _Steps(Generic[T]):
             try:
                 self._release()
             except Exception as raised:
-                # This cleanup fails on a closed store, but then there is nothing left to free.
+                # `_release` raises if the store is closed. A closed store has nothing to free.
                 error = error or raised
         with self._changed:
             if result is not None or error is not None:
@@ -165,7 +168,7 @@ class _Steps(Generic[T]):
             self._changed.notify_all()
 
     def _failed(self, status: Status) -> T:
-        """Returns a result in which every unfinished block has the failure `status`."""
+        """Returns the result of a failed transfer. All unfinished blocks get the given status."""
         raise NotImplementedError
 
     def _release(self) -> None:
@@ -187,7 +190,7 @@ class LayerSave(_Steps[PutResult]):
         self._missing = set(range(len(self._band_of)))
         self._grants: _core.Grants | None = None
         self._open = True
-        # Pending writes are kept in `_early` until a node has reserved memory for the blocks.
+        # `_early` queues the writes that arrive before the node has reserved memory for them.
         # The `_changed` lock guards `_early`.
         self._early: list[tuple[Any, ...]] | None = []
         reserver.submit(self._begin, reserve)
@@ -199,7 +202,7 @@ class LayerSave(_Steps[PutResult]):
 
     @property
     def missing(self) -> list[int]:
-        """Returns the layers that have not been passed to `layer` yet."""
+        """Returns the layers that the caller has not yet queued for saving."""
         return sorted(self._missing)
 
     def layer(self, layer: int) -> None:
@@ -213,7 +216,7 @@ class LayerSave(_Steps[PutResult]):
             raise InvalidArgument(f"layer {layer} cannot be saved: {why}")
         band = self._band_of[layer]
         if len(self._missing.intersection(band.layers)) == 1:
-            # `buffers` uses the current CUDA stream, so it must run on the caller's thread.
+            # Call `buffers()` on this thread, because it needs the caller's current CUDA stream.
             self._then(self._write, band, band.pages.buffers(self._pages, False))
         self._missing.remove(layer)
 
@@ -231,11 +234,11 @@ class LayerSave(_Steps[PutResult]):
         self._end(lambda: self._failed(Status.CANCELLED))
 
     def wait(self, timeout: float | None = None) -> PutResult:
-        """Waits for the save and returns its result. Call `commit` first, or the save is aborted.
+        """Waits for the save and returns its result. Waiting before `commit` aborts the save.
 
         Raises TimeoutError after `timeout` seconds. Other errors are the same as for `Store.put`.
         """
-        # Do not abort a save that has already failed, because the engine may still call `layer`.
+        # Leave a failed save open, so that the engine's remaining `layer()` calls do not raise.
         if not self.done():
             self.abort()
         return super().wait(timeout)
@@ -296,8 +299,8 @@ class LayerSave(_Steps[PutResult]):
 class LayerLoad(_Steps[GetResult]):
     """Loads and verifies a cached prefix layer by layer. `load_layers` returns this object.
 
-    A prefix on SSD may be too large for the node's DRAM. It is then loaded in batches of blocks,
-    and no layer is ready before the last batch.
+    A prefix on SSD that exceeds the node's DRAM is loaded in several batches of blocks. In that
+    case, even the first layer has to wait for the last batch.
     """
 
     def __init__(
@@ -315,12 +318,13 @@ class LayerLoad(_Steps[GetResult]):
         # `_good` is the number of leading blocks that were found and have had no read error so far.
         # `_arrived` is the number of layers loaded so far.
         self._good = self._arrived = 0
-        # A copy waits for all kernels queued before it, so set up all copies as early as possible.
+        # Set up all copies now, so that they do not wait for kernels that the engine queues later.
         self._buffers = [band.pages.buffers(call.pages, True) for band in call.bands]
         self._then(self._lookup)
 
     def wait_layer(self, layer: int, timeout: float | None = None) -> int:
-        """Waits for layers 0 to `layer`, and returns the number of leading blocks that were loaded.
+        """Waits until all layers up to and including `layer` are loaded. Returns the length of the
+        loaded prefix, in blocks.
 
         A later layer may still fail, so call `wait` for the final result.
 
@@ -346,8 +350,9 @@ class LayerLoad(_Steps[GetResult]):
         return self._read(0)
 
     def _read(self, number: int) -> GetResult | None:
-        """Reads one group of layers. The next group goes to the back of the executor's queue, so
-        that concurrent loads take turns.
+        """Reads one group of layers, then queues a new task to read the next group.
+
+        Separate tasks let concurrent loads take turns on the executor.
         """
         assert self._leases is not None
         band, buffers = self._bands[number], self._buffers[number]
@@ -379,7 +384,7 @@ class LayerLoad(_Steps[GetResult]):
         self._release()
         self._first = self._good
         pages = self._pages[self._first :]
-        # Only the first batch of blocks needs to wait for the engine's CUDA stream.
+        # This load has already waited for the engine's CUDA stream, so it need not wait again.
         self._buffers = [band.pages.buffers(pages, True, False) for band in self._bands]
         self._then(self._lookup)
 

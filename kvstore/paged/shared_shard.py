@@ -23,8 +23,8 @@ KeyArray = npt.NDArray[np.uint8]
 class SharedShard:
     """Lets TP ranks with identical KV share one stored block.
 
-    For example, a model with 2 KV heads has only 2 distinct shards, even at TP 8. All 8 ranks then
-    use the block keys of TP 2. Only the KV group `GroupKeys.primary` is handled.
+    For example, with 2 KV heads at TP 8, ranks 0 to 3 share one block and ranks 4 to 7 share
+    another. This class handles only the primary KV group.
     """
 
     def __init__(self, keys: GroupKeys, native: _core.Store) -> None:
@@ -40,9 +40,9 @@ class SharedShard:
         return cls(keys, native) if keys.own_size(keys.primary) < spec.world_size else None
 
     def aliases(self, keys: KeyArray) -> KeyArray:
-        """Replaces this rank's keys with the shared keys that all ranks with identical KV use.
+        """Converts this rank's own keys to the keys that it shares with other TP ranks.
 
-        Other keys are left unchanged.
+        Any key that belongs to a different rank is returned unchanged.
         """
         own = Keys(keys).with_rank(self._spec.rank, self._spec.world_size).array
         shared = Keys(keys).with_rank(self._shard, self._size).array
@@ -51,11 +51,11 @@ class SharedShard:
     def stored(self, keys: KeyArray) -> KeyArray:
         """Returns the key to read for each block.
 
-        Ranks with identical KV normally share one key. A block saved by `put` or by release 0.4 has
-        a per-rank key instead. The per-rank key is tried first.
+        The result is this rank's own key if the store has it, and otherwise the key that several
+        ranks share. Per-rank keys are written by `put` and by kvstore 0.4.
         """
         found = self.aliases(keys)
-        # It is safe to ignore a dead node here, because the next request will report it.
+        # If the node is down, let the next store call report the error.
         with contextlib.suppress(NodeUnavailable):
             held = np.fromiter(self._native.exists(keys), np.bool_, len(keys))
             found[held] = keys[held]
@@ -64,8 +64,8 @@ class SharedShard:
     def matched(self, chain: KeyArray, skip: int, ranks: int) -> tuple[KeyArray, int]:
         """Returns the keys and the number of ranks to use for a prefix lookup.
 
-        A lookup across TP ranks cannot mix per-rank keys and shared keys. It uses per-rank keys if
-        the store has `chain[skip]`.
+        A block is stored under either per-rank keys or shared keys. A lookup across TP ranks can
+        use only one kind, so it uses the kind of its first block, `chain[skip]`.
         """
         found = self.stored(chain)
         if ranks == 1:

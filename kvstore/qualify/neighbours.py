@@ -13,9 +13,9 @@ from typing import Any, Final
 
 _Work = Callable[[], object]
 _ROUNDS: Final = 3
-# The number of runs is fixed, because all ranks must run the same number of all-reduces.
+# Each workload is repeated a fixed number of times, so that the ranks' all-reduce calls match up.
 _REPEATS: Final = 200
-_SIDE: Final = 8192  # The test matrix has the hidden size of Llama-70B.
+_SIDE: Final = 8192  # The test matrix is square, and its side equals Llama-70B's `hidden_size`.
 _DECODED_TOKENS: Final = 64
 _GRAPH_KERNELS: Final = 32
 
@@ -66,7 +66,7 @@ def _slowdown(work: _Work, finish: _Work, transfer: _Work) -> float:
     ratios = []
     with ThreadPoolExecutor(1) as thread:
         for _ in range(_ROUNDS):
-            seconds()  # An extra run first warms up the GPU and brings the ranks into step.
+            seconds()  # This run only warms up the GPU and synchronises the ranks.
             alone, done = seconds(), threading.Event()
             transfers = thread.submit(transfer_until, done)
             try:

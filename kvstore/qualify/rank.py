@@ -24,7 +24,7 @@ from kvstore.qualify.driver import Bytes, DeviceBytes, Gpu
 
 # Each KV layout is (number of layers, page shape, strides in bytes); a page holds 64 tokens.
 LAYOUTS: Final = {
-    # The layout of Llama-70B at TP 8 exercises the gather/scatter kernel.
+    # This KV layout, from Llama-70B at TP 8, tests the gather/scatter kernel.
     "attention": (80, (2, 64, 256), (256, 512, 1)),
     # The large contiguous pages of DeepSeek-V3 exercise the batched DMA path.
     "latents": (61, (64 * 1152,), (1,)),
@@ -95,8 +95,8 @@ class Rank:
         self._pages: dict[str, _Pages] = {}
 
     def open(self, size: int, settings: dict[str, str]) -> None:
-        """Allocates `size` bytes of GPU memory and two pinned host buffers of the same size.
-        `settings` are environment variables to set first.
+        """Adds `settings` to the environment, then allocates one GPU buffer and two pinned host
+        buffers. Each buffer has `size` bytes.
         """
         os.environ.update(settings)
         self.gpu, self.size = Gpu(self.number), size
@@ -180,7 +180,7 @@ class Rank:
         """Saves and reloads pages in each KV layout. Returns the layouts that came back corrupt."""
         wrong = []
         for layout, pages in self._pages.items():
-            # These kernels zero the pages, to catch a transfer that ignores CUDA stream order.
+            # Queue kernels that zero the pages. A transfer that fails to wait for them loses data.
             self._queue_kernels()
             self.gpu.copy(self.memory, self._pattern.ctypes.data, self.size)
             pages.save()
@@ -211,8 +211,9 @@ class Rank:
         return pages.size / _median_s(lambda: pages.cache._pages.move_unchecked(flat, to_gpu)) / 1e9
 
     def store_speed(self, to_gpu: bool, layout: str) -> float:
-        """Returns the store's throughput in GB/s. `to_gpu` selects loading instead of saving.
-        REQUIRES: for each layout, measure saving before loading.
+        """Returns the store's load speed if `to_gpu` is True, or else its save speed, in GB/s.
+
+        REQUIRES: measure the save speed first, because the load test reads the saved blocks.
         """
         pages = self._pages[layout]
         if not to_gpu:
@@ -222,7 +223,7 @@ class Rank:
         return pages.size / seconds / 1e9
 
     def slowdowns(self, ranks: int, meeting_file: str) -> dict[str, float]:
-        """Returns each torch workload's slowdown in percent during continuous saves and loads."""
+        """Measures how much saves and loads slow down each torch workload, in percent."""
         pages = self._pages["attention"]
 
         def transfer() -> None:

@@ -143,7 +143,7 @@ class BenchReport:
     checksum: str
     # The memcpy baseline copies the same blocks in random order, on one thread.
     memcpy_gb_per_s: float
-    loopback_gb_per_s: float  # The loopback baseline is a plain TCP stream between two threads.
+    loopback_gb_per_s: float  # This is the speed of plain TCP between two local threads.
     figures: tuple[TransferFigures, ...]
     verified_bytes: int
     wrong_blocks: int
@@ -227,7 +227,10 @@ def spec_of(block_bytes: int) -> BlockSpec:
 
 
 def _open_routes(options: BenchOptions, spec: BlockSpec, stack: ExitStack) -> list[_Route]:
-    """Opens one store for each transport. Starts a temporary node if necessary."""
+    """Opens one store for each transport.
+
+    Remote transports need a node. If the user gave no address, a temporary node is started.
+    """
     dram = _pool_bytes(options.block_bytes, options.blocks)
     addresses = dict.fromkeys(options.transports, options.connect)
     token: Path | bytes | None = options.token_file
@@ -265,7 +268,7 @@ def _pool_bytes(block_bytes: int, blocks: int) -> int:
 
 
 def stream_s(source: Uint8Array, target: Uint8Array) -> float:
-    """Returns the seconds to send `source` into `target` over loopback TCP, between two threads."""
+    """Copies `source` to `target` over loopback TCP, and returns the elapsed seconds."""
     try:
         with closing(socket.create_server(("127.0.0.1", 0))) as listener:
             sender = socket.create_connection(listener.getsockname(), TIMEOUT_S)
@@ -360,7 +363,7 @@ class _Bench:
         bases: dict[str, float],
         counted: bool,
     ) -> None:
-        # The blocks are unrelated, so chain=False stops the store from treating them as one prompt.
+        # `chain=False` tells the store that the blocks are independent, not parts of one prompt.
         options = {"chain": False} if operation == "put" else {}
         order = self.rng.permutation(self.options.blocks)
         threads = self.options.threads

@@ -19,10 +19,11 @@ from kvstore.types import Status
 Uint8Array = npt.NDArray[np.uint8]
 Uint64Array = npt.NDArray[np.uint64]
 
-# Test data is a 64-bit counter with this increment, which is odd so that no value repeats.
+# Each 64-bit word of test data is the previous word plus `_STEP`. An odd step prevents repeats.
 _STEP: Final = 0x9E3779B97F4A7C15
 _PIECE_WORDS: Final = 8_192  # A block's payload is generated 64 KiB at a time.
-_PIECE_ROWS_WORDS: Final = 32_768  # A 256 KiB scratch buffer stays in the CPU's L2 cache.
+# The scratch buffer has this many 8-byte words (256 KiB), so that it fits in the L2 cache.
+_PIECE_ROWS_WORDS: Final = 32_768
 _WORD: Final = np.dtype("<u8")
 
 
@@ -144,8 +145,8 @@ def _pieces(mixed: Uint64Array, block_bytes: int) -> Iterator[tuple[slice, slice
 class OrphanCounter:
     """Counts the evictions that leave a hole in a cached prefix.
 
-    This is an independent check of the store. The caller must report every put and eviction in
-    order.
+    This class keeps its own list of stored blocks. The caller must therefore report every put and
+    eviction to it, in order.
     """
 
     def __init__(self) -> None:
@@ -156,7 +157,7 @@ class OrphanCounter:
         self._num_children: Counter[bytes] = Counter()
 
     def stored(self, chain: Sequence[bytes], first: int, statuses: Iterable[Status]) -> None:
-        """Records which blocks a put has stored. `statuses` has the results for `chain[first:]`."""
+        """Notes the outcome of a put. `statuses[i]` is the result for block `chain[first + i]`."""
         for place, status in enumerate(statuses, first):
             if status is Status.OK:
                 parent = chain[place - 1] if place else b""

@@ -47,7 +47,7 @@ SAVED_BY: Final = A800_LLAMA_70B  # This cost model converts cache hits into sav
 POISON: Final = 0xA5
 MISMATCHES_MAX: Final = 10  # A report lists at most this many corrupt blocks.
 SETTLE_TIMEOUT_S: Final = 30.0
-# Puts and gets have a generous timeout, because many clients may compete for few CPUs.
+# The timeout for store calls is generous, because many clients may compete for few CPUs.
 CALL_TIMEOUT_S: Final = 30.0
 EXIT_ORPHANED: Final = 3
 STDIN: Final = 0
@@ -73,7 +73,7 @@ class Work:
     generation: int  # This number seeds the test data that is written to the blocks.
     settle: bool  # If True, each request first waits for background eviction to catch up.
     chain_blocks_max: int
-    # `salt` is hashed into the keys, so that replays on the same node share no blocks. It is hex.
+    # `salt` is a hex string that makes this replay's keys differ from those of other replays.
     salt: str
     replicas: int = 1
     block_tokens: int = BLOCK_TOKENS
@@ -248,8 +248,8 @@ def _names(statuses: Iterable[Status], *fine: Status) -> Counter[str]:
 def serve(source: IO[bytes], answer: Callable[[dict[str, Any]], None]) -> None:
     """Runs a replay client in a child process.
 
-    It reads the parent's requests from `source`, and calls `answer` to send back results and store
-    errors. It returns quietly if `source` ends early.
+    The client reads the parent's requests from `source`, and sends results and errors back through
+    `answer`. An early EOF is not an error.
     """
     lines = (json.loads(line) for line in source)
     setup = next(lines, None)

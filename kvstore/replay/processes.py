@@ -109,7 +109,7 @@ class Child:
     def stop(self) -> None:
         """Closes the child's stdin to make it exit. Kills the child if that takes too long."""
         assert self.process.stdin is not None
-        with suppress(BrokenPipeError):  # Flushing buffered input fails if the child is dead.
+        with suppress(BrokenPipeError):  # The child may already be dead.
             self.process.stdin.close()
         try:
             self.process.wait(STOP_TIMEOUT_S)

@@ -26,9 +26,10 @@ PROMPT_TOKENS_MAX: Final = 1 << 24
 
 
 class Recording:
-    """Records the servers' prefix lookups as a trace, until the `over` callback returns True.
+    """Builds a trace from the prefix lookups that the servers receive.
 
-    If a server fails, this warns once and keeps retrying.
+    Recording stops when `over()` returns True. If a server fails, the recorder warns once and keeps
+    retrying.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class Recording:
             for server in [*self._links, *self._retry_s]:
                 for match in self._poll_or_retry(server):
                     heapq.heappush(waiting, match)
-            # Hold back the newest lookups, because another server may still report earlier ones.
+            # To keep the trace in time order, yield only lookups from before this round of polls.
             while waiting and (last or waiting[0][0] <= polled_s):
                 at_s, _, block_tokens, names = heapq.heappop(waiting)
                 yield self._request(at_s, block_tokens, names)
@@ -101,7 +102,7 @@ class Recording:
         names = np.frombuffer(hashes, "<u8")
         tokens = len(names) * block_tokens
         ends = [*range(BLOCK_TOKENS, tokens, BLOCK_TOKENS), tokens]
-        # Identify each trace block by its end position and the store's block hash at that position.
+        # Two trace blocks get the same id if they end at the same token with the same prefix hash.
         ids = (
             self._ids.setdefault((int(names[(end - 1) // block_tokens]), end), len(self._ids))
             for end in ends

@@ -38,10 +38,10 @@ from kvstore.replay.client import (
 )
 from kvstore.replay.workload import Request, TraceSummary, summarize
 
-# To avoid eviction, use the smallest free-space reserve: 1 block. (0 would select the default.)
+# With unlimited capacity, the store keeps just 1 block free. Passing 0 would select the default.
 UNLIMITED_RESERVE: Final = 1
 DISK_ALIGN: Final = 4096
-# The SSD tier never fills up completely, so give it 256 MiB of headroom.
+# The SSD tier cannot use all of its capacity, so give it an extra 256 MiB.
 SSD_SPARE: Final = 256 << 20
 CLIENTS_MAX: Final = 256
 NODES_MAX: Final = 64
@@ -51,11 +51,11 @@ NODES_MAX: Final = 64
 class ReplayOptions:
     """Configures a replay. The constructor raises InvalidArgument for invalid options."""
 
-    # Blocks are unrealistically small to save memory; their byte size does not affect hit ratios.
+    # The default block is small, to save memory. Its size in bytes does not affect hit ratios.
     block_bytes: int = 64 << 10
-    # Before each lookup, the cache is evicted down to this many blocks. 0 means unlimited.
+    # The cache holds at most this many blocks when a lookup starts. 0 means unlimited.
     capacity_blocks: int = 0
-    # Multiple clients run as separate processes, and all turns of a chat go to the same client.
+    # If there is more than one client, each runs in its own process.
     clients: int = 1
     # A speed of 2 replays the trace twice as fast as recorded; 0 means as fast as possible.
     speed: float = 0.0
@@ -135,7 +135,7 @@ class ReplayReport:
     hit_tokens: int
     token_hit_ratio: float
     saved_gpu_s: float  # Recomputing the hit tokens would have taken this much GPU time.
-    saved_by: str  # `saved_by` names the cost model behind `saved_gpu_s`.
+    saved_by: str  # This is the name of the cost model that estimated `saved_gpu_s`.
     read_bytes: int
     written_bytes: int
     read_gb_per_s: float
@@ -144,14 +144,16 @@ class ReplayReport:
     get: Percentiles
     put: Percentiles
     evictions: int
-    # `orphaned` counts evictions that left a hole in a cached prefix (None for a remote store).
+    # `orphaned` is the number of evictions that left a hole in a cached prefix.
+    # `orphaned` is None if the store is remote.
     orphaned: int | None
     blocks_left: int
     verified_bytes: int
     wrong_bytes: int
     # `unread_blocks` maps each error status to the number of cached blocks that failed to load.
     unread_blocks: dict[str, int]
-    unstored_blocks: dict[str, int]  # Blocks whose put failed are counted here by error status.
+    # `unstored_blocks` maps each error status to the number of blocks that could not be stored.
+    unstored_blocks: dict[str, int]
     mismatches: tuple[Mismatch, ...]
     # `late_ms_max` is how far the replay fell behind the trace's timing. It is None at full speed.
     late_ms_max: float | None
@@ -176,8 +178,8 @@ class ReplayReport:
 def pool_size(options: ReplayOptions, summary: TraceSummary) -> PoolSize:
     """Returns the size of a node's DRAM pool for a replay.
 
-    The pool has extra room for puts in progress. That room is emptied before each lookup, so it
-    does not inflate the hit ratio.
+    The pool is larger than the requested capacity, to leave room for puts in progress. The hit
+    ratio is not inflated, because excess blocks are evicted before each lookup.
     """
     kept = options.capacity_blocks or summary.distinct_blocks
     # The capacity limit applies to the whole cluster, so each node gets an equal part.
@@ -192,7 +194,7 @@ def pool_size(options: ReplayOptions, summary: TraceSummary) -> PoolSize:
 
 @contextmanager
 def ssd_options(options: ReplayOptions, summary: TraceSummary) -> Iterator[dict[str, Any]]:
-    """Yields the store options for a temporary SSD tier that fits every block of the trace."""
+    """Yields the store options for a temporary SSD tier that can hold the whole trace."""
     if options.ssd is None:
         yield {}
         return
@@ -232,11 +234,10 @@ def due_times_s(requests: Sequence[Request], speed: float) -> list[float]:
 
 
 def deal(requests: Sequence[Request], clients: int) -> list[list[int]]:
-    """Assigns the requests to clients, and returns a list of request indices for each client.
+    """Divides the requests among the clients, and returns each client's request indices.
 
-    All turns of a chat go to the same client. Traces have no chat ids, so a request counts as a
-    chat's next turn if it extends that chat's latest prompt. A new chat goes to the least loaded
-    client.
+    All turns of a chat go to the same client. Traces have no chat ids, so a follow-up turn is
+    recognised by its prompt, which extends an earlier prompt.
     """
     dealt: list[list[int]] = [[] for _ in range(clients)]
     load = [0] * clients
@@ -284,11 +285,12 @@ def replay(
     progress: Callable[[], None] | None = None,
     open_store: OpenStore = kvstore.open,
 ) -> ReplayReport:
-    """Replays a trace through a new embedded store, closes the store and returns the report.
+    """Replays a trace through a temporary embedded store, and returns the report.
 
-    Calls `progress` after each request. Corrupt data is reported by `ReplayReport.ok`, not by an
-    exception. Raises InvalidArgument for an empty trace, NotEnoughMemory if the pool does not fit,
-    and any error of the store.
+    Calls `progress` after each request. Corrupt data makes `ReplayReport.ok` false.
+
+    Raises InvalidArgument for an empty trace, and NotEnoughMemory if the host has too little DRAM.
+    Errors from the store propagate.
     """
     if options.clients != 1 or options.nodes != 1:
         raise InvalidArgument("an embedded store has one client; use replay_by_processes for more")
@@ -336,7 +338,7 @@ def percentiles_of(seconds: list[float]) -> Percentiles:
 
 
 def _rate(amounts: Sequence[int], seconds: Sequence[float]) -> float:
-    """Returns the sum of the clients' throughputs in GB/s, given each one's bytes and call time."""
+    """Returns the total GB/s of all clients. Client i moved `amounts[i]` bytes in `seconds[i]`."""
     pairs = zip(amounts, seconds, strict=True)
     return sum(amount / spent for amount, spent in pairs if spent > 0) / 1e9
 
