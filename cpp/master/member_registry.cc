@@ -27,8 +27,8 @@ void note_positions(Member& member, std::span<const DiskHistory> disks) {
 
 // ---- members -----------------------------------------------------------------------------------
 
-// The state store may be unreachable when the master starts. To keep the cache serving, the master
-// admits nodes anyway and validates them later.
+// A new master may be unable to reach its state store. To keep the cache available, the master lets
+// nodes join now and validates them later.
 Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* reply) {
   const uint64_t epoch = join.self.epoch;
   if (join.self.version >= 4) {
@@ -56,8 +56,8 @@ Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* re
   if (!member_records_.is_known()) member.record.unchecked = join;
   member.record.has_changed = true;
   register_member(member, &join);
-  // The node's first report will say how peers can reach it. Set has_changed again, so that this
-  // information is persisted too.
+  // Make sure that the node's record is saved again after its first report. That report says how
+  // other nodes can reach this one.
   member.record.has_changed = true;
   reply->missed = take_missed(member);
   return &member;
@@ -73,8 +73,7 @@ bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wir
         std::ranges::find_first_of(storage, join.storage) == storage.end())
       continue;
     store_positions(*other);
-    // The same disk at the same address means that the node has restarted, so the disk is not a
-    // clone.
+    // A node that brings the same disk to the same address has simply restarted.
     if (share_address(other->node, join.self)) continue;
     if (is_running(*other)) reply->twin = other->node.address;
     // Two nodes with the same disk id must not run at once. If the other node reported recently, it
@@ -82,12 +81,13 @@ bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wir
     must_wait |= !join.disks.empty() && now - other->reported_at < timing.master.settling &&
                  now >= other->restarts_until;
   }
-  // A clone looks outdated only after the original disk has received a new write.
+  // Look for disks that lack their latest writes, as an old snapshot would. This check cannot
+  // detect a clone that is still identical to the original.
   std::vector<uint64_t> old_disks =
       outdated(join.disks, member_records_.find(join.self.epoch) != nullptr);
   must_wait |= !old_disks.empty();
-  // This reply makes the node exit, so it must not be based on stale data. Send it only while the
-  // state store is reachable.
+  // A node exits when it hears that its disk is outdated. Tell it only while the state store is
+  // reachable, because the master's own data could otherwise be stale.
   if (member_records_.error().empty()) reply->outdated = std::move(old_disks);
   return must_wait || !reply->twin.empty();
 }
@@ -98,8 +98,8 @@ std::vector<uint64_t> MemberRegistry::outdated(std::span<const DiskHistory> disk
   for (const DiskHistory& disk : disks) {
     const auto latest = member_records_.position_of(disk.disk);
     if (!latest || disk.runs.empty() || disk.includes(*latest)) continue;
-    // A Join request can arrive late, after the same node process has reported newer writes. In
-    // that case, the disk only looks outdated.
+    // A delayed Join request describes an earlier state of the disk. If the same node process made
+    // the later writes, the disk is up to date.
     if (!is_member || latest->run != disk.runs.back().run) ids.push_back(disk.disk);
   }
   return ids;
@@ -110,21 +110,22 @@ std::vector<uint64_t> MemberRegistry::outdated(std::span<const DiskHistory> disk
 void MemberRegistry::store_positions(const Member& member) {
   for (const auto& [disk, position] : member.record.positions) {
     const auto stored = member_records_.position_of(disk);
-    // If `run` differs, another node process has taken over the disk.
+    // `run` identifies a node process. Do not overwrite another process's journal position.
     if (stored && stored->run == position.run && stored->number < position.number)
       member_records_.set_position(disk, position);
   }
 }
 
-// If a node stays offline too long, the master loses track of which of its blocks were removed.
-// This function returns what the node must then drop: kEverything, kDisks, or null for nothing.
+// After a long time offline, a node may hold blocks that clients have removed, and the master no
+// longer knows which. This function returns what the node must drop to be safe: kEverything,
+// kDisks, or null for nothing.
 const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   if (member_records_.id() == 0 || member_records_.find(join.self.epoch) != nullptr) return nullptr;
   if (join.membership_id == member_records_.id() && !member_records_.has_storage(join.storage))
     return wire::Missed::kEverything;
   const auto is_lost = [&](uint64_t id) {
-    // The disk's journal says whether this cluster has used the disk before. If the journal was
-    // unreadable, check the master's records instead.
+    // Find out whether this cluster has used the disk before. The answer normally comes from the
+    // disk's journal. If that was unreadable, it comes from the master's records.
     const auto disk = std::ranges::find(join.disks, id, &DiskHistory::disk);
     const bool has_served = disk != join.disks.end()
                                 ? disk->membership_id == member_records_.id()
@@ -134,9 +135,9 @@ const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   return std::ranges::any_of(join.storage, is_lost) ? wire::Missed::kDisks : nullptr;
 }
 
-// Handles a node that was upgraded to wire version 5 while its disks were missing. The disks still
-// have the old format, which the master cannot check for stale blocks. They must therefore be wiped
-// if they come back.
+// A node may be upgraded to wire version 5 while its disks are missing. Those disks keep the old
+// format, so the master cannot check them for stale blocks. This function keeps a record of the
+// disks, so that they are wiped if they come back.
 void MemberRegistry::keep_older_disks(const Member& member) {
   const std::vector<uint64_t>& own = member.record.storage;
   for (const auto& [epoch, record] : std::map(member_records_.records())) {
@@ -154,7 +155,7 @@ void MemberRegistry::keep_older_disks(const Member& member) {
 
 void MemberRegistry::tick(bool leads, Nanos now) {
   for (const auto& [number, member] : members_.table()) {
-    // A running node's journal positions change too often to persist, so wait until it has stopped.
+    // Save a node's journal positions once it has stopped. While it runs, they change too often.
     if (!is_running(*member)) store_positions(*member);
     const Nanos left = member->reported_at + timing.master.absence - now;
     if (!member->node.suspect || !can_be_owed(*member) || left > timing.master.fence) continue;
@@ -175,8 +176,8 @@ void MemberRegistry::mark_absent(Member& member) {
   publish();
 }
 
-// Hides the node from clients and refuses its further reports. This forces the node to rejoin, at
-// which point it receives the block removals that it has missed.
+// Hides the node from clients and forces it to rejoin. When it rejoins, the node learns which
+// blocks were removed in the meantime.
 void MemberRegistry::unlist(Member& member) {
   if (std::exchange(member.record.is_absent, true)) return;
   member.stripes.joins.fetch_add(1);
@@ -192,8 +193,8 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
     if (const char* const lost = join == nullptr ? nullptr : lost_removals(*join))
       member_records_.defer_all(member.node.epoch, lost);
     if (join != nullptr && join->self.version >= 5 && join->disks.empty()) keep_older_disks(member);
-    // Keep the stored address unless the node has rejoined or changed. Two masters may know the
-    // node by different addresses, and they must not take turns overwriting its record.
+    // Two masters may know one node by different addresses, and could keep overwriting each other's
+    // value. To avoid that, update the stored address only when the node rejoins or changes.
     MemberRecords::Record record{member.node, member.state.route, member.record.storage};
     if (known != nullptr && !member.record.has_changed)
       record = {known->node, known->route, member.record.storage};
@@ -205,7 +206,7 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
     member.record.has_changed = false;
   }
   for (const auto all = members_.snapshot(); const auto& [number, other] : *all) {
-    // Replacing a responsive node requires a Join request, because a periodic report may be stale.
+    // A periodic report may be stale, so it must never cause a healthy node to be removed.
     if (other.get() == &member || (join == nullptr && !other->node.suspect)) continue;
     const std::vector<uint64_t>& storage = other->record.storage;
     if (std::ranges::find_first_of(storage, member.record.storage) != storage.end()) {
@@ -222,11 +223,12 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
 void MemberRegistry::give_up_address(const Member& before, const Member& member) {
   const std::vector<uint64_t>& storage = before.record.storage;
   if (storage.empty()) return member_records_.erase(before.node.epoch);
-  // Keep the old node's record, because the node may come back with its blocks at another address.
+  // Mark the old node's record as inactive, but do not erase it. The node may come back with its
+  // blocks at another address.
   member_records_.forget(before.node.epoch);
   const auto is_disk = [&](uint64_t id) { return member_records_.position_of(id).has_value(); };
-  // If a diskless node has restarted on the same host with a new DRAM pool, give up on the old
-  // pool. Any node that later joins with the old pool must empty it.
+  // If the old node had no disk and ran on the same host, treat its DRAM pool as abandoned. Any
+  // node that later joins with that pool must empty it.
   if (member_records_.is_known() && before.node.version >= 5 && before.host == member.host &&
       std::ranges::none_of(storage, is_disk))
     member_records_.defer_all(before.node.epoch, wire::Missed::kEverything);
@@ -241,7 +243,7 @@ void MemberRegistry::on_report(Member& member, const wire::Report& report, wire:
   const bool has_mark =
       report.stale_mark != 0 && record.is_stored && can_be_owed(member) &&
       member_records_.defer_all(member.node.epoch, wire::Missed::kDisks, report.stale_mark);
-  // Nodes older than wire version 4 join without a disk or pool id, so take the id from the report.
+  // Before wire version 4, a node sends its storage id in its reports, and not when it joins.
   if (record.storage.empty() && report.counts.disk_id != 0) {
     record.storage = {report.counts.disk_id};
     record.has_changed = true;
@@ -260,8 +262,8 @@ void MemberRegistry::on_report(Member& member, const wire::Report& report, wire:
   reply->stale_mark = record.is_stored && has_mark ? report.stale_mark : 0;
 }
 
-// A node of wire version 4 does not understand the instruction "drop all blocks". This function
-// tells the node to drop each of its namespaces instead.
+// Replaces the instruction "drop all blocks" with one instruction per namespace. Nodes of wire
+// version 4 understand only the per-namespace form.
 void MemberRegistry::spell_out(const Member& member, const wire::Report& report) {
   std::vector<uint64_t> names;
   for (const wire::Missed* const missed : member_records_.missed_by(member.node.epoch)) {
@@ -286,8 +288,8 @@ std::vector<wire::Missed> MemberRegistry::take_missed(Member& member) {
     if (!member.record.missed_sent.contains(missed->name)) unsent.push_back(*missed);
   }
   member.record.missed_sent = {names.begin(), names.end()};
-  // A node older than wire version 4 cannot replay the remove requests that it missed. It will
-  // never acknowledge them, so mark them as done now.
+  // Nodes older than wire version 4 ignore these saved remove requests. Mark the requests as done
+  // now, because no acknowledgement will come.
   if (member.node.version < 4) member_records_.on_applied(member.node.epoch, names);
   return unsent;
 }
@@ -335,8 +337,7 @@ void MemberRegistry::publish() {
   }
   stores_removals_.store(member_records_.is_durable() && member_records_.is_known());
   durable_.store(stores_removals_.load() && all_apply);
-  // Clients cache `digest` and `any_forgotten` along with the node list. If either value changes,
-  // make the clients fetch the list again.
+  // Clients cache `digest` and `any_forgotten`. If either changes, make the clients refresh them.
   const bool any_forgotten = !member_records_.to_defer_for(wire::Missed::kEverything).empty();
   const bool has_changed = any_forgotten_.exchange(any_forgotten) != any_forgotten;
   if (digest_.exchange(digest | 1) != (digest | 1) || has_changed) members_.note_change();
@@ -398,8 +399,7 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
     }
     const uint64_t epoch = member->node.epoch;
     const MemberRecords::Record* const record = member_records_.find(epoch);
-    // Another master may have marked this node as gone. Remove the node only if it has stopped
-    // reporting to this master too.
+    // Remove unresponsive nodes that have left the cluster, according to the state store.
     if (!uses_grpc(*member) && member->node.suspect && !member_records_.is_absent(epoch) &&
         (record == nullptr || record->state != MemberRecords::State::kActive))
       members_.remove(number);
@@ -419,8 +419,8 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
 void MemberRegistry::erase_revived(const std::map<uint64_t, MemberRecords::Record>& known) {
   for (const auto& [number, member] : members_.table()) {
     if (!is_running(*member) || !member->record.is_stored) continue;
-    // This node has already applied the remove requests that were saved before its restart, so its
-    // older records are safe to erase.
+    // Records from before this node's restart are safe to erase. The node has already applied the
+    // remove requests that were saved with them.
     for (const uint64_t epoch : member_records_.with_predecessors(member->node.epoch)) {
       if (!known.contains(epoch)) member_records_.erase(epoch);
     }

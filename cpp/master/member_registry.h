@@ -1,6 +1,6 @@
-// MemberRegistry keeps the master's in-memory table of nodes (members.h) in sync with the persisted
-// list (member_records.h). An unresponsive node stays in the table. Operators need to see it, and
-// it must still learn which blocks were removed.
+// MemberRegistry keeps two lists of nodes in sync: one in the master's memory (members.h) and one
+// in the state store (member_records.h). An unresponsive node stays listed, so that operators can
+// see it and the master can save remove requests for it.
 //
 // A removed block must not reappear when an offline node returns. For example:
 //   1. Node A stops reporting. tick() tells clients not to read from A.
@@ -29,19 +29,20 @@ class MemberRegistry {
   // If a node has not reported for a while, tick() tells clients to stop reading from it. The
   // leading master later marks the node as offline.
   void tick(bool leads, Nanos now);
-  // Updates what the master has persisted about a node, using the node's latest report. Also fills
-  // in the membership fields of `reply`.
+  // Handles a node's report: updates the node's record in the state store, and fills in the
+  // membership fields of `reply`.
   void on_report(Member& member, const wire::Report& report, wire::Reported* reply);
-  // Marks the node as offline, so that clients can remove blocks without waiting for it. Does
-  // nothing if can_be_owed() is false.
+  // Marks the node as offline, so that remove requests are saved for it and clients need not wait.
+  // Does nothing if the master cannot save such requests (see can_be_owed()).
   void mark_absent(Member& member);
-  // Returns true if the master can save the remove requests that this node misses while offline.
-  // This feature needs a state store and wire version 4 or later.
+  // An offline node misses remove requests. This function returns true if the master can deliver
+  // them later, which needs a state store and a node of wire version 4 or newer.
   bool can_be_owed(const Member& member) const;
   // Removes the node from the master's in-memory table. The state store keeps its entry for the
   // node, because the node may come back with its blocks.
   void forget(const Member& member);
-  // Removes a node that cannot return with its old blocks, and erases its persisted record.
+  // Removes a node that is leaving the cluster for good, and erases its record from the state
+  // store.
   void leave(const Member& member);
   const MemberRecords& member_records() const { return member_records_; }
 
@@ -53,7 +54,8 @@ class MemberRegistry {
     std::string error{};
   };
   Deferring defer(const std::string& tenant, const std::string& digest, wire::Defer request);
-  // Returns the result of defer(), or nullopt while the write to the state store is still pending.
+  // defer() starts a write to the state store. This function returns the result of that write, or
+  // nullopt if it is still pending.
   std::optional<wire::Deferred> deferred(const Deferring& deferring) const;
 
   // ---- storing: these methods wrap those of MemberRecords

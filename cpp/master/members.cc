@@ -26,8 +26,8 @@ Member* Members::with_epoch(uint64_t epoch) const {
   return at == table_->end() ? nullptr : at->second.get();
 }
 
-// Clients cache each node's address, so the address must not change. A node that rejoins at a
-// different address is therefore added as a new node.
+// If a node rejoins at a different address, it gets a new entry in the table. The old entry cannot
+// be reused, because clients have cached its address.
 Member& Members::join(wire::ClusterNode self, Nanos now) {
   for (const auto all = snapshot(); const auto& [number, member] : *all) {
     if (member->node.epoch != self.epoch) continue;

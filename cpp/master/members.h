@@ -41,8 +41,8 @@ class Members {
   Member* with_epoch(uint64_t epoch) const;
 
   Member& join(wire::ClusterNode self, Nanos now);
-  // Adds a node to the table. Set `self.suspect` to add an unresponsive node, whose blocks do not
-  // count as replicas.
+  // Adds a node to the table. If `self.suspect` is set, the node is treated as unresponsive, and
+  // its blocks do not count as replicas.
   Member& add(wire::ClusterNode self, Nanos now);
   void on_report(Member& member, Nanos now);
   // Detects the nodes that have stopped reporting. Returns those that have been silent long enough

@@ -43,8 +43,8 @@ void Namespaces::on_report(const wire::Report& report,
     if (is_alive) space->nodes[report.node] = each.version;
     raise(space, each.version);
   }
-  // The loop above sees only new or changed namespaces. An expired namespace that is back in use
-  // appears only in the node's usage statistics.
+  // An expired namespace can come back into use. Look for such namespaces in `report.usage`,
+  // because `report.namespaces` lists only new and changed ones.
   for (const wire::NamespaceUsage& use : report.usage) {
     Space* const space = is_live(use.digest) ? find(use.digest) : nullptr;
     if (space == nullptr) continue;
@@ -102,7 +102,7 @@ std::optional<uint32_t> Namespaces::clear(const std::string& digest, uint32_t le
   const std::lock_guard lock(mutex_);
   Space* const space = find(digest);
   if (space == nullptr) return std::nullopt;
-  // Nodes start every namespace at version 1, so the new version must be at least 2.
+  // A clear must raise the version to at least 2, because every namespace starts at 1.
   raise(space, std::max({space->version + 1, least, 2U}));
   return space->version;
 }

@@ -2,8 +2,8 @@
 // and the master also adopts any higher version that a node reports. A node with an older version
 // learns the new one in the reply to its next report, and drops its outdated blocks.
 //
-// An idle namespace eventually expires and is forgotten. If the namespace was ever cleared, its
-// version number is kept. All methods are thread-safe.
+// An idle namespace eventually expires. If it was ever cleared, the master still remembers its
+// version. All methods are thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -35,8 +35,8 @@ class Namespaces {
   };
 
   void name(const std::string& digest, const std::string& record);
-  // Records the namespace versions from a node's report. The `is_live` callback must return false
-  // for an expired namespace.
+  // Stores the version of each namespace in a node's report. The `is_live` callback must return
+  // false for an expired namespace.
   void on_report(const wire::Report& report,
                  const std::function<bool(const std::string&)>& is_live);
   void end(const std::string& digest);
@@ -61,12 +61,12 @@ class Namespaces {
   struct Space {
     std::string record;
     uint32_t version = 0;
-    // `changed` is the sequence number of this namespace's latest version change. changed_since()
-    // uses it to find the changes that a node has not seen yet.
+    // Version changes are numbered in order, across all namespaces. `changed` is the number given
+    // to this namespace's latest change.
     uint64_t changed = 0;
     std::map<NodeNumber, uint32_t> nodes;
-    // These nodes have left the cluster, but may still hold blocks of this namespace. Each entry is
-    // a node's id (epoch).
+    // `gone` holds the ids of nodes that have left the cluster, but may still have blocks of this
+    // namespace.
     std::vector<uint64_t> gone{};
   };
   Space* find(const std::string& digest);

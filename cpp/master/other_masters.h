@@ -44,8 +44,8 @@ class OtherMasters {
     master.heard = now;
     master.slow = matches.slow;
     master.period = matches.period;
-    // Nodes older than wire version 5 drop some fields when they relay statistics. Prefer the
-    // complete statistics from a newer node.
+    // Several nodes may forward the same statistics. Prefer nodes of wire version 5 or later,
+    // because older nodes leave out some fields.
     if (version >= 5) master.whole_until = now + timing.master.shared_counts_ttl;
     if (version >= 5 || now >= master.whole_until) {
       master.complaints = matches.complaints;

@@ -10,11 +10,10 @@ constexpr unsigned kDrainRoundsMax = 6;
 
 }  // namespace
 
-// Starts the node's next scan for under-replicated blocks, if a scan is due.
+// Starts scanning the node for blocks with too few replicas, if a scan is due.
 void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, Nanos now) {
   MemberCopies& copies = member.copies;
-  // An operator who asks for a dry run of a drain is waiting for the answer. So start the dry run
-  // at once, even if that interrupts another scan of the node's blocks.
+  // A dry run of a drain takes priority over other scans, because an operator is waiting for it.
   if (dry_run != 0 && dry_run != copies.dry_run.number && dry_run != copies.scan.count.number) {
     if (!settled) return;
     if (copies.scan.pass != Pass::kNone) copies.scan_due = 0;
@@ -26,7 +25,7 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
   if (copies.scan.pass != Pass::kNone || now < copies.scan_due) return;
   Pass pass = copies.repair_due ? Pass::kRepair : Pass::kRecount;
   if (member.drains()) {
-    // Wait for the drain's pending copies before counting the remaining blocks.
+    // The node is draining. Let its pending copies finish, and then count the blocks that remain.
     if (!copies.queue.blocks.empty() || !copies.queue.failed.empty() || member.orders.keys_out > 0)
       return;
     const bool any = std::ranges::any_of(
@@ -47,8 +46,8 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
   copies.repair_due = false;
 }
 
-// Returns the age limit for copying blocks to other nodes, or kNever for no limit. Any older block
-// would be evicted as soon as it arrived. `without` is the source node.
+// Returns the age of the oldest block that another node would keep, or kNever if there is no limit.
+// Older blocks are not worth copying. `without` is the node that would send the blocks.
 Nanos CopyScheduler::oldest_age_kept(const Member& without) const {
   Nanos oldest = -1;
   for (const auto& [number, member] : members_.table()) {
@@ -117,8 +116,8 @@ void CopyScheduler::end_drain_count(Member& member, Nanos now) {
     copies.scan = {Pass::kDrainCopy, next_scan_++, now};
     return;
   }
-  // Another node may have failed while the drain was counting replicas. The count must then be
-  // repeated before the drain can finish.
+  // Do not finish the drain while another scan is due. A node may have failed during this scan,
+  // which would make the replica counts wrong.
   if (copies.scan_due <= now) return;
   const bool failed = std::exchange(drain.failed, false) && drain.progress.left > 0;
   drain.progress.stage = failed ? wire::DrainStage::kFailed : wire::DrainStage::kDone;

@@ -24,8 +24,8 @@ std::vector<wire::NodeState> states_of(const std::vector<MemberStatus>& members)
   return states;
 }
 
-// Adds a prefix match to the hit statistics, and returns the number of hits. A block is a hit only
-// if every TP rank has stored its shard and a responsive node holds the block.
+// Updates the hit statistics for one prefix lookup, and returns the number of hits. A block is a
+// hit if all TP ranks have stored it and it is on a responsive node.
 uint32_t count_hit_stats(Master& master, const wire::Locate& message, const wire::Located& located,
                          HitStats::Space& space, Nanos now) {
   size_t hits = 0, on_disk = 0;
@@ -40,15 +40,15 @@ uint32_t count_hit_stats(Master& master, const wire::Locate& message, const wire
   return static_cast<uint32_t>(hits);
 }
 
-// Explains a cache miss. Tenants are not told whether an unresponsive node holds the key, because
-// the master cannot check that the key belongs to the asking tenant.
+// Explains a cache miss. A tenant could ask about another tenant's key, so tenants are never told
+// whether an unresponsive node holds the key.
 Outcome explain_at_master(Master& master, const wire::Explain& message,
                           const HitStats::Space& space, bool of_tenant, Nanos now) {
   HitStats& hit_stats = master.hit_stats;
   wire::Explained why = hit_stats.explain(space, message.keys, of_tenant || message.denied, now);
   why.node_away = of_tenant && (master.holdings.any_silent() || hit_stats.lost_node_lately(now));
-  // The client had a cache miss. If a live node does hold the block, assume that the client could
-  // not reach that node.
+  // If a live node holds the block, assume that the client missed because it could not reach that
+  // node.
   if (!of_tenant && !message.denied && !message.keys.empty() && why.cause != Cause::kNodeAway &&
       master.holdings.holds_all_shards(message.keys.front(), message.ranks))
     why = {0, 0, Cause::kNodeAway, 1, -1, why.remembers};
@@ -66,8 +66,8 @@ void find_runs(Master& master, const wire::Locate& message, wire::Located* locat
   });
 }
 
-// Answers a prefix match for a model with several KV cache groups. On return, message->keys holds
-// the first group's keys, which the caller needs for the hit statistics.
+// Looks up a prompt for a model with several KV cache groups. If the lookup counts toward the hit
+// statistics, this function leaves the first group's keys in message->keys.
 void find_writers(Master& master, wire::Locate* message, wire::Located* located) {
   const auto find = [&](const wire::Group& group, size_t first, std::span<uint16_t> writers,
                         bool is_prefix) {
@@ -107,8 +107,8 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   if (!message.groups.empty()) find_writers(master, &message, &located);
   find_runs(master, message, &located);
   if (message.counted) {
-    // While the master's index is incomplete, clients repeat their lookups at the nodes. Leave
-    // those lookups out of the master's hit statistics.
+    // Count this lookup only if the master's index is complete. If it is not, the client will ask
+    // the nodes directly.
     if (located.settled || master.has_all_reports())
       located.hits = count_hit_stats(master, message, located, space, now);
     if (is_planned && message.head.size() + prompt.keys.size() <= kBatchBlocksMax) {
@@ -124,8 +124,8 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   const bool changed = located.map_version != message.map_version;
   if (changed || message.wants_states) {
     std::vector<MemberStatus> members = master.members(now);
-    // Hide offline nodes from clients of wire version 4 or later. An older client needs the full
-    // list, because it must contact every node itself to remove a block.
+    // Leave offline nodes out of the reply. Clients older than wire version 4 still get the full
+    // list, because they must contact every node to remove a block.
     if (version >= 4) std::erase_if(members, std::mem_fn(&MemberStatus::absent));
     if (changed) located.nodes = nodes_of(members);
     located.states = states_of(members);

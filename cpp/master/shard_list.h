@@ -14,11 +14,11 @@ namespace kvstore {
 
 struct ShardReplica {
   static constexpr uint32_t kNoIncarnation = UINT32_MAX;
-  // `incarnation` is the id of the node that holds the replica. This id changes whenever the node
-  // resends its block list (see index.h).
+  // `incarnation` identifies the node that holds the replica. A node gets a new incarnation each
+  // time it resends its full block list (see index.h).
   uint32_t incarnation = kNoIncarnation;
   uint8_t rank = 0, world_size = 0;
-  // ShardList may reuse this byte for values other than 0 and 1, so it cannot be a bool.
+  // `on_disk` is a flag. It cannot be a bool, because ShardList reuses this memory for other data.
   uint8_t on_disk = 0;
   uint8_t unused = 0;
   bool is_of(Shard shard) const { return rank == shard.rank && world_size == shard.world_size; }
@@ -46,7 +46,7 @@ class ShardList {
   std::span<const ShardReplica> all() const { return const_cast<ShardList*>(this)->all(); }
   size_t heap_bytes() const { return has_heap() ? heap().capacity * sizeof(ShardReplica) : 0; }
 
-  // Appends a replica. Does nothing if the list already has 65,535, which is plenty for a hit.
+  // Appends a replica. The list holds at most 65,535 replicas, and ignores any more.
   void add(ShardReplica replica) {
     const std::span<ShardReplica> before = all();
     if (!has_heap() && before.size() < own_.size()) {
@@ -75,7 +75,7 @@ class ShardList {
   }
 
  private:
-  // When the list moves to the heap, own_[1].incarnation is set to this marker.
+  // This value in own_[1].incarnation means that the replicas are stored on the heap.
   static constexpr uint32_t kOnHeap = UINT32_MAX - 1;
   struct Heap {
     ShardReplica* replicas;

@@ -80,8 +80,8 @@ void Tenancy::on_report(Member& member, std::span<const wire::NamespaceUsage> us
   if (usage.empty()) return;
   const std::lock_guard lock(mutex_);
   for (const wire::NamespaceUsage& use : usage) {
-    // Ignore an unknown namespace that has no blocks. It may have expired, and a joining node
-    // should not bring it back.
+    // A node may still report a namespace that has expired on the master. Do not recreate the
+    // namespace if it is empty.
     if (!use.has_blocks() && !member.copies.restoring && !spaces_.contains(use.digest)) continue;
     Space* const space = find(use.digest, use.label);
     if (space == nullptr) continue;

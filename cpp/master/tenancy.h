@@ -26,8 +26,8 @@ class Tenancy {
   // Returns true if the namespace is known and has not expired.
   bool has(const std::string& digest) const;
 
-  // Forgets the namespaces that have had no blocks and no clients for a while, and returns their
-  // digests.
+  // Removes idle namespaces, and returns their digests. A namespace is idle once it has had no
+  // blocks and no clients for a while.
   // REQUIRES: Members::lock() is held for this method and the next two.
   std::vector<std::string> end_idle(const MemberTable& members,
                                     const std::function<bool(const std::string&)>& may_be_held,

@@ -8,8 +8,8 @@ bool Agent::prepare_stop(Nanos now) {
   if (node.replication().drain().scope != Replicas::Scope::kAll) return true;
   Blocks& blocks = node.blocks();
   blocks.clock.next(now);
-  // The drain has copied these blocks to other nodes. Delete them here, so that a restart does not
-  // bring back duplicates.
+  // Delete the blocks that the drain has copied to other nodes. Otherwise, they would come back as
+  // duplicates after a restart.
   blocks.replicas.remove_moved(node.replication().take_moved());
   // The drain may have left some blocks behind, for example on an offline disk.
   return node.is_restoring() || tier->usage().devices_off > 0 ||

@@ -1,6 +1,5 @@
-// Agent holds the state machines that make a node a member of a cluster. They use no clock or
-// socket: messages and `now` go in, and messages come out. membership.h runs them on threads, and
-// the simulation runs them on virtual time.
+// An Agent holds a node's cluster logic, as a set of state machines. They use no clock or socket,
+// so they can run both on real threads (membership.h) and in the simulation.
 //   reporter.h     reports the node's blocks to one master
 //   orders.h       tracks the leader, and takes its replica scans and copy orders
 //   pulls.h        copies blocks from other nodes
@@ -27,8 +26,8 @@ struct AgentOptions {
   double hot_fraction = 0;  // Replicas of hot blocks may fill this fraction of the pool.
   std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
   LogEvent log{};
-  // A request such as a put may wait until the masters acknowledge the node's report. This callback
-  // wakes those requests.
+  // Some requests, such as puts, wait until the node has reported their changes to the masters.
+  // This callback wakes those requests.
   std::function<void()> on_reported{};
   std::string release{};
   // disks_full is the number of SSD folders whose file system is full. The caller keeps it up to
@@ -55,8 +54,8 @@ class Agent {
   Agent(const Agent&) = delete;
   Agent& operator=(const Agent&) = delete;
 
-  // Does slow background work, and returns the time at which to call it again. This work must not
-  // run on the threads that report to the masters, because puts wait for those reports.
+  // Does slow background work, and returns the time of the next call. Do not call it on a thread
+  // that reports to a master, because a late report delays puts.
   Nanos do_chores(Nanos now) {
     const Nanos next = restoration.advance(now);
     orders.list_blocks(now);

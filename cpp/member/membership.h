@@ -21,8 +21,8 @@ class Membership {
     // The node gives this address to the masters. If it is empty, one of the listen addresses is
     // used.
     std::string advertise;
-    // Blocks are copied from other nodes through these RDMA NICs, which the node's server also
-    // uses.
+    // The node uses these RDMA NICs to copy blocks from other nodes. It shares them with its
+    // server.
     Fabrics nics{};
   };
   Membership(Options options, AgentOptions agent);

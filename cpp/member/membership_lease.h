@@ -1,9 +1,9 @@
-// MembershipLease tracks how long a node can be sure that it still belongs to the cluster. Replies
-// from the masters renew the lease. Once the lease expires, clients may overwrite blocks without
-// telling this node (values/upsert_counter.h).
+// A node holds a lease on its cluster membership, and replies from the masters renew the lease.
+// After the lease expires, the node's blocks may be stale, because clients may overwrite them
+// elsewhere (values/upsert_counter.h).
 //
-// One master's reply is enough if that master can reach etcd. Otherwise, all masters must reply,
-// because any of them may have removed the node without the others knowing.
+// To renew its lease, a node needs a reply from one master that can reach etcd. Without etcd, every
+// master must reply, because any of them could have removed the node.
 //
 // All methods are thread-safe.
 #pragma once

@@ -54,8 +54,8 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
   terms_[master] = reported.term;
   if (leader_ && term_ < reported.term) follow(std::nullopt, 0);
   const bool leads = reported.leads && reported.term == std::ranges::max(terms_);
-  // Without etcd, every master claims to be the leader. The node then follows the first one that
-  // replies.
+  // Follow the first master that claims to be the leader. Without etcd, all masters make that
+  // claim.
   if (leads && !leader_) follow(master, reported.term);
   if (leads && leader_ == master) {
     ReplicationState& state = node_.replication();
@@ -78,8 +78,8 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
             {"why",
              leads ? "another master leads too; give all of them --etcd" : "its term is over"}});
     }
-    // This master is not the node's leader. Accept only the block copies that a client asked for,
-    // because any master may forward those.
+    // This master is not the leader, so it may only forward copy requests from clients. Ignore any
+    // other copies that it asks for.
     std::erase_if(orders,
                   [](const auto& order) { return order.reason != wire::CopyReason::kRequest; });
     for (wire::Order& order : orders) order.id = 0;
@@ -98,8 +98,8 @@ wire::CopyDelta Orders::delta(size_t master, Nanos now) {
   delta.drains_all = drain.scope == Replicas::Scope::kAll;
   delta.hot_room_bytes = pulls_.hot_room_bytes();
   const std::lock_guard lock(mutex_);
-  // Report block accesses to the leader, or to any master if there is no leader. The master
-  // forwards the accesses to the other nodes that hold the same blocks.
+  // Tell the leader which blocks were used, so that it can inform the nodes with other replicas. If
+  // there is no leader, tell any master.
   if (node_.blocks().uses.is_on() && leader_.value_or(master) == master) {
     node_.blocks().uses.take(std::min(node_.load(now).eviction_age, instructions_.eviction_age_min),
                              now, &delta);

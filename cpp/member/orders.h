@@ -1,5 +1,6 @@
-// The leading master directs replication, and Orders does the node's part. Orders tells the leader
-// about the node's blocks and their use. It also queues the block copies that the leader requests.
+// The Orders class handles the replication instructions that a node gets from the leading master.
+// It reports the node's blocks to that leader, and queues the block copies that the leader
+// requests.
 //
 // The node uses election terms to detect that the leader has changed:
 //   1. The node obeys master A, which was elected in term 4.
@@ -32,8 +33,8 @@ class Orders {
 
   // Returns the replication part of the next report. Standby masters get only some of its fields.
   wire::CopyDelta delta(size_t master, Nanos now);
-  // Handles a master's reply to a report, and returns true if the node has new work to do. `drain`
-  // is the node's drain id at the time of the report.
+  // Handles a master's reply to a report, and returns true if the node has new work to do. Pass the
+  // drain id from that report as `drain`.
   bool on_reply(size_t master, const Address& address, wire::Reported reported, uint16_t version,
                 uint32_t drain, Nanos now);
   bool follows(size_t master) const;  // Returns true if the node regards `master` as the leader.
@@ -49,8 +50,8 @@ class Orders {
   // that list, which is slow on a large node.
   void list_blocks(Nanos now);
 
-  // Returns the drain's progress, and whether it is worth waiting longer. A drain needs a leading
-  // master, so the wait ends if none is elected in time.
+  // Returns the progress of this node's drain, and whether the caller should keep waiting. The
+  // caller should wait while the drain runs, and for a limited time during a leader election.
   std::pair<wire::DrainProgress, bool> drain_progress(Nanos now) const;
 
  private:
@@ -68,8 +69,8 @@ class Orders {
   std::array<uint64_t, kMastersMax> terms_{};
   std::optional<size_t> leader_;
   uint64_t term_ = 0, refused_term_ = 0;
-  // list_blocks() uses this counter to detect that the leader changed while it was working. Request
-  // ids would not show that, because two leaders may use the same id.
+  // num_leaders_ counts leader changes, so that list_blocks() can discard work that it did for a
+  // former leader. Comparing request ids is not enough, because two leaders may use the same id.
   uint64_t num_leaders_ = 0;
   Nanos replied_at_ = 0;  // replied_at_ is the time of the leader's last reply.
   // instructions_ holds the leader's latest instructions, except for the copy orders.

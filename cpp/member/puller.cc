@@ -20,13 +20,13 @@ constexpr size_t kReceivePieces = 512;
 // many buffers per system call.
 class PayloadReceiver {
  public:
-  // A Fill reads the payload's next bytes into the given ranges.
+  // This callback reads the next bytes of the payload into the given buffers.
   using Fill = std::function<Io(std::span<iovec>)>;
   PayloadReceiver(Fill fill, const std::vector<wire::CopiedBlock>& blocks)
       : fill_(std::move(fill)), blocks_(blocks), intact_(blocks.size(), true) {}
 
-  // Queues a buffer to receive the next bytes of a block. Blocks are checksummed in parts. For the
-  // last buffer of each part, pass the part's index in `part`.
+  // Queues a buffer to receive the next bytes of a block. A block consists of parts, each with its
+  // own checksum. If this buffer completes a part, pass that part's index.
   void add(size_t block, std::span<uint8_t> memory, std::optional<uint64_t> part) {
     while (!memory.empty() && ok_) {
       const auto some = memory.first(std::min<uint64_t>(memory.size(), kReceiveBytes - bytes_));
@@ -81,8 +81,8 @@ class PayloadReceiver {
   bool ok_ = true;
 };
 
-// Builds a list of RDMA reads from remote ranges (`extents`) into local buffers (`pieces`). Removes
-// the ranges that it uses from `extents`.
+// Plans the RDMA reads that fill the local buffers in `pieces`. The data comes from the remote
+// ranges in `extents`, which are removed as they are used.
 // REQUIRES: `extents` has at least as many bytes as `pieces`.
 std::vector<RemoteMemory::Piece> take_reads(std::span<iovec> pieces, std::deque<Extent>* extents) {
   std::vector<RemoteMemory::Piece> reads;

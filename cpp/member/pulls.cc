@@ -58,8 +58,9 @@ std::optional<Pulls::Pull> Pulls::next(Nanos now) {
     Pull pull = std::move(queue_.front());
     queue_.pop_front();
     std::vector<BlockKey>& keys = pull.order.keys;
-    // The node remembers removed keys, so that a copy cannot bring them back. If there are too many
-    // to remember, it refuses copies for a while. The master then retries later.
+    // The node remembers removed keys, so that a copy cannot bring them back. If that list
+    // overflows, the node refuses copies for a while. Report a failure, so that the master retries
+    // later.
     if (std::erase_if(keys, [&](const BlockKey& key) { return replicas.refuses(key, now); }) > 0)
       pull.done.failed = true;
     std::erase_if(keys, [&](const BlockKey& key) { return replicas.holds_in_memory(key); });
@@ -96,22 +97,22 @@ bool Pulls::is_sound(const Pull& pull, const wire::Pulled& pulled, uint64_t payl
   return bytes == payload_bytes;
 }
 
-// Reserves space for an incoming block. If that would destroy newer blocks, the incoming block is
-// skipped without an error.
+// Reserves space for an incoming block. The block is silently skipped if the node would have to
+// drop newer blocks to make room.
 Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos now) {
   if (block.length > pull.room_bytes ||
       shape_bytes(shape_of(block.length)) > node_.segment().bytes())
     return {};
-  // A lack of space is temporary in two cases: the pool's pages are still being faulted in, or
-  // writes to the SSD have fallen behind.
+  // More space will be available soon if the pool is still faulting in its pages, or if blocks are
+  // waiting to be written to SSD.
   const auto room_comes = [&] { return node_.populating() || node_.blocks().tier_index.behind(); };
   const bool later = room_comes();
   if (auto taken = node_.blocks().replicas.reserve(block, pull.asked_at)) {
     pull.room_bytes -= block.length;
     return {std::move(taken)};
   }
-  // Check room_comes() again before skipping the block. reserve() may have just started to free
-  // space by moving blocks to the SSD.
+  // Skip the block if no space is expected soon. Check this a second time, because reserve() may
+  // have just started moving blocks to SSD.
   if (!later && !room_comes()) return {};
   if (now <= pull.asked_at + timing.copies.pull_room) return {std::nullopt, true};
   pull.lost_blocks = true;
@@ -128,8 +129,8 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   }
   const bool hot = pull.order.reason == wire::CopyReason::kHot;
   const Status status = replicas.commit(block, slot, hot, pull.asked_at);
-  // The commit fails with kMiss if a client recently removed this block. Ask the master to retry
-  // later, except during a drain, which cannot wait.
+  // kMiss means that the copy was refused because of a recent remove request. Ask the master to
+  // retry later. A drain cannot wait, so it skips the block.
   pull.lost_blocks |= status == Status::kMiss && pull.order.reason != wire::CopyReason::kDrain;
   if (status != Status::kOk) return;
   ++pull.done.copied;
@@ -162,7 +163,7 @@ void Pulls::end(Pull pull, End end, const wire::Pulled& pulled, Nanos now) {
   if (fails_over) ++path_turn_;
   const uint64_t source = pull.order.epoch;
   queue_.push_front(std::move(pull));
-  // After a failed RDMA read, the retry uses another NIC or TCP.
+  // Leave the rest of this copy in the queue. If RDMA failed, the next try uses another NIC or TCP.
   if (end == End::kWhole || end == End::kRdmaFailed || fails_over) return;
   // The source node has failed. Fail all queued copies from that node now, or each one would wait
   // for its own timeout.

@@ -67,7 +67,8 @@ class Pulls {
   // mutex_ guards the fields below.
   std::deque<Pull> queue_;
   std::vector<wire::OrderDone> done_;
-  // forget() increments generation_, so that end() can recognize a cancelled copy and ignore it.
+  // generation_ increases whenever all copies are cancelled. end() ignores copies from an earlier
+  // generation.
   uint64_t generation_ = 0;
   // If the source node has several addresses, path_turn_ selects one. It is incremented after a
   // network failure.

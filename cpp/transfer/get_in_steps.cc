@@ -7,14 +7,14 @@ namespace {
 
 constexpr uint64_t kSsdStepBytes = uint64_t{8} << 20;
 constexpr size_t kStepsAtOnce = 4;
-// A get sends four SSD requests at once. Each may fill about 1/8 of the node's DRAM, so together
-// they fill at most about half.
+// One SSD read request may fill about 1/8 of the node's DRAM. A get runs four requests at once, so
+// it uses at most about half.
 constexpr uint64_t kStepPoolShare = 2 * kStepsAtOnce;
-// A node with more DRAM gets larger SSD read requests, because its host probably has more disks and
-// GPUs to keep busy.
+// The size of an SSD read request grows with the node's DRAM (1/4096 of it, up to 64 MiB). A larger
+// host probably has more disks and GPUs to keep busy.
 constexpr uint64_t kSsdStepBytesMax = uint64_t{64} << 20, kLongStepShare = 4096;
-// A get from SSD stops retrying once it has received no block for this long. The node's DRAM is
-// then probably full of long-lived pins or zero-copy views, so waiting will not help.
+// A get from SSD gives up after this long without receiving a block. Waiting longer rarely helps,
+// because the node's DRAM is probably full of blocks that cannot be evicted.
 constexpr Nanos kStalledAfter = 5'000 * kMillisecond;
 constexpr Nanos kLastTouchTimeout = 500 * kMillisecond;
 constexpr std::chrono::milliseconds kStepRetryPause{2};
@@ -98,8 +98,8 @@ class Steps {
   const KeySpan keys_;
   const Memories& blocks_;
   CallLimits limits_;
-  // The get sends no new request in the last quarter of its timeout. That leaves time to copy the
-  // blocks that it has already requested.
+  // The last quarter of a get's timeout is reserved for finishing its copies. No new request starts
+  // during that time.
   const Nanos time_for_copies_;
   std::mutex mutex_;  // This mutex guards the members below.
   GetOutcome& outcome_;
@@ -120,11 +120,11 @@ void WholeGet::begin_steps(const Endpoint& node, const Touch& touch, size_t num_
   if (is_new && num_asked < keys_.size()) at->second(keys_, limits);
 }
 
-// A get reads a prompt from the start, so LRU would evict the start first. But those blocks are the
-// most useful. Touching the whole prompt in one call makes the node evict from the end instead.
+// After a get, LRU would evict the prompt's first blocks first, although they are the most useful.
+// This function tells the nodes to evict the prompt from its end instead.
 void WholeGet::end(const CallLimits& limits) {
   for (const auto& [node, touch] : nodes_) {
-    // The data has already been read, so wait only briefly.
+    // Use a short timeout, because this call only updates the eviction order.
     CallLimits brief = limits.for_chunk();
     brief.deadline = std::min(brief.deadline, monotonic_now() + kLastTouchTimeout);
     if (early_end(brief) == Status::kOk) touch(keys_, brief);

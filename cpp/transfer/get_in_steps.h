@@ -1,12 +1,11 @@
 // A stepped get reads blocks from a node's SSD tier a few at a time. It can therefore read more
 // than the node's DRAM holds, and it overlaps copying with disk reads.
 //
-// A get first asks for all its blocks. The node returns those in DRAM. It also loads those on SSD,
-// if they are few and DRAM has room. If they are many, it only marks them as recently used.
+// A get first asks the node for all its blocks. If many of them are on SSD, the node returns only
+// those in DRAM, and marks the rest as recently used.
 //
-// A few threads then request the remaining SSD blocks in order, a few MiB at a time. While one
-// thread copies, the disks read for the others. Each thread releases its leases before its next
-// request.
+// Several threads fetch the blocks that are on SSD, a few MiB per request. This keeps the disks
+// busy while a thread is copying. Each thread releases its leases between requests.
 //
 // Threads: any thread may start a get.
 #pragma once
@@ -18,12 +17,12 @@
 
 namespace kvstore {
 
-// kDeferred tells the client to ask again, because the block is still on SSD. A node returns it
-// only if the request sets CallLimits::ssd_bytes_max.
+// In the reply to a get, kOutOfSpace means "the block is still on SSD, so ask again". kDeferred is
+// a clearer name for that case. It occurs only if the request sets CallLimits::ssd_bytes_max.
 inline constexpr Status kDeferred = Status::kOutOfSpace;
 
-// A large get from SSD could evict blocks that it has yet to read. To prevent that, WholeGet first
-// marks all of the get's blocks as recently used.
+// Loading blocks from SSD evicts other blocks, which the same get may still need. This class
+// protects them by marking all the requested blocks as recently used.
 class WholeGet {
  public:
   using Touch = std::function<void(KeySpan, const CallLimits&)>;
@@ -42,7 +41,7 @@ class WholeGet {
 struct SteppedNode {
   std::function<GetOutcome(KeySpan, const Memories&, const CallLimits&)> get;
   // make_touch returns a callback that marks blocks as recently used on this node. The callback
-  // must stay valid after get_in_steps() returns, because WholeGet::end() calls it.
+  // must stay valid until WholeGet::end(), which runs after get_in_steps() returns.
   std::function<WholeGet::Touch()> make_touch;
   Copier& copier;
   Endpoint& endpoint;

@@ -10,8 +10,8 @@
 namespace kvstore {
 namespace {
 
-// One request moves at most this many bytes to or from the GPU. The size can be large, because the
-// idle timeout restarts after every GPU copy.
+// One request moves at most this many bytes to or from the GPU. A request this large does not
+// trigger the idle timeout, because each GPU copy within it counts as progress.
 constexpr uint64_t kGpuChunkBytes = uint64_t{1} << 30;
 // A load copies this much to the GPU at a time. The size is large, because the link to the GPU is
 // idle between copies.
@@ -19,8 +19,8 @@ constexpr uint64_t kLoadSliceBytes = uint64_t{256} << 20;
 
 using ItemList = std::vector<size_t>;
 
-// Returns whether the GPU can copy this stored block without a staging buffer. The block's memory
-// must be page-locked or on the GPU. The GPU must also have passed its self-test for direct access.
+// Returns true if the GPU can access this stored block directly. The block must be in page-locked
+// or GPU memory, and the GPU must have passed its self-test.
 bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& call) {
   const GpuPaths& paths = call.device().paths();
   return paths.direct() && (paths.pins || slots.on_gpu) &&
@@ -29,9 +29,8 @@ bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& 
          });
 }
 
-// Plans the GPU copies for a byte range of one block. The node's memory is page-locked in separate
-// pieces, and a copy must stay within one piece. Copies are therefore split at every 2 MiB
-// boundary.
+// Plans the GPU copies for a byte range of one block. Copies are split at every 2 MiB boundary,
+// because one copy cannot span two areas that were page-locked separately.
 void add_spans(GpuSlots slots, std::span<const Extent> extents, uint64_t length, ByteRange range,
                const BlockMemory& block, uint64_t at, std::vector<BlockSpan>* spans) {
   const auto taken_before = [&](uint64_t byte) {
@@ -52,7 +51,7 @@ void add_spans(GpuSlots slots, std::span<const Extent> extents, uint64_t length,
   }
 }
 
-// Removes and returns the next group of blocks to copy from the front of `items`.
+// Takes a batch of blocks off the front of `items`. The batch's size is about `slice_bytes`.
 template <class Size>
 std::span<const size_t> take_slice(std::span<const size_t>& items, uint64_t slice_bytes,
                                    Size&& size_of) {
@@ -182,8 +181,8 @@ GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases,
   return outcome;
 }
 
-// The memory that a put reserves can be neither read nor evicted until the put commits. A large put
-// is therefore split into requests that each reserve at most a quarter of the node's memory.
+// Splits a large put into requests of at most a quarter of the node's memory. The limit is needed
+// because each request ties up its memory until it commits.
 PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const Memories& blocks,
                         const CallLimits& limits) {
   const uint64_t most = std::min(kGpuChunkBytes, transport.pool_bytes() / 4);
@@ -196,8 +195,8 @@ PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const M
   return put_in_chunks(request, limits, end_of, put_chunk);
 }
 
-// A node may report a miss because it lacked the DRAM or the time to load the block from SSD. A
-// large get therefore asks again for its misses, and stops once a retry returns no block.
+// Reads blocks into GPU memory. A large get retries its misses, because the node may only have
+// lacked the DRAM or the time to load them from SSD.
 GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& limits,
                       const GetWhole& get) {
   const std::vector<uint64_t> lengths = lengths_of(blocks);
@@ -209,8 +208,8 @@ GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& li
     while (!gpu_of(blocks)->failed()) {
       const std::vector<BlockMemory> targets = pick(std::span(blocks), asked);
       const GetOutcome got = get(pick(keys, asked), targets, limits);
-      // Retry the misses, because they may not be real. A node older than wire version 5 reports a
-      // miss when it has no free DRAM to load a block from SSD.
+      // Collect the misses for a retry. Before wire version 5, a node with full DRAM reports blocks
+      // on SSD as misses.
       ItemList missed;
       for (size_t i = 0; i < asked.size(); ++i) {
         outcome.merge(asked[i] - first, got, i);

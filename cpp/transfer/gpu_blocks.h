@@ -1,8 +1,8 @@
 // These functions copy blocks directly between GPU memory and a node's memory, without a CPU copy.
 // copy_blocks.h has the equivalent functions for blocks in host memory.
 //
-// The CPU computes checksums while the GPU copies. A load checksums the batch that is being copied,
-// and a save checksums the previous batch.
+// The CPU computes checksums while the GPU copies. During a load, both work on the same batch of
+// blocks. During a save, the CPU is one batch behind.
 //
 // If the node's memory is not page-locked, the bytes go through staging buffers.
 //
@@ -26,20 +26,20 @@ struct GpuSlots {
   uint8_t* memory;
   // The GPU can directly access only the first `reached_bytes` bytes of `memory`.
   uint64_t reached_bytes;
-  // `on_gpu` is true if `memory` is itself on the GPU. The CPU cannot read such memory, so the
-  // caller must compute and verify the checksums.
+  // If true, `memory` is GPU memory, which the CPU cannot read. The functions in this file then
+  // leave all checksum work to the caller.
   bool on_gpu = false;
 };
 
-// Copies blocks from the GPU into their reserved space, and records their checksums. `at` is the
-// starting offset in each GPU block. A nonzero offset requires the gather/scatter kernel.
+// Copies blocks from the GPU into the store, and saves their checksums. `at` is the starting offset
+// in each GPU block. It must be 0 if the GPU cannot run kvstore's copy kernel.
 Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                       const Memories& blocks, ByteRange range, const CallLimits& limits,
                       uint64_t at = 0);
 // Copies leased blocks to the GPU, and verifies their checksums. `at` is the starting offset in
-// each GPU block. A nonzero offset requires the gather/scatter kernel.
+// each GPU block. It must be 0 if the GPU cannot run kvstore's copy kernel.
 //
-// If `range` has a stride, it need not be aligned to checksum boundaries.
+// A block is checksummed in parts. A strided `range` may start or end in the middle of a part.
 GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases, size_t first,
                        const Memories& blocks, ByteRange range, const CallLimits& limits,
                        uint64_t at = 0);

@@ -9,8 +9,7 @@
 namespace kvstore {
 namespace {
 
-// Each chunk of a GPU transfer must finish within the idle timeout. If that timeout is short, the
-// transfer uses this small chunk size.
+// A GPU transfer with a short idle timeout uses chunks of this size, so that each finishes in time.
 constexpr uint64_t kStagedBytesMin = uint64_t{8} << 20;
 // Large chunks need fewer GPU copies, and keep all of a client's connections busy.
 constexpr uint64_t kStagedBytesMax = uint64_t{32} << 20;
@@ -21,8 +20,8 @@ constexpr Nanos kLongIdleTimeout = 4'000 * kMillisecond;
 struct StagedChunk {
   std::span<const BlockMemory> on_gpu;
   std::vector<BlockMemory> on_host;
-  // A GPU that cannot run the gather/scatter kernel uses DMA copies instead. In that case,
-  // `packing` says where each block's bytes go in the host buffer.
+  // `packing` describes the layout of the blocks in the host buffer. It is set only for plain DMA
+  // copies, which are the fallback when the GPU cannot run kvstore's copy kernel.
   std::optional<Packing> packing;
 };
 
@@ -59,8 +58,8 @@ class Staging {
     return chunk;
   }
 
-  // Waits for the previous copy, then starts the next. For block i, it copies bytes[i] bytes,
-  // starting at offset `at`.
+  // Waits for the previous copy, and then starts copying `chunk`. `bytes` holds the length to copy
+  // for each block, and `at` is the starting offset in each GPU block.
   bool begin(const StagedChunk& chunk, std::span<const uint64_t> bytes, GpuFlow flow,
              uint64_t at = 0) {
     std::vector<DeviceCopy> copies;
@@ -76,7 +75,8 @@ class Staging {
     return wait() && (chunk.packing ? stream_.copy(copies, flow) : stream_.move(spans, {}, flow));
   }
 
-  // Returns blocks [first, end) once they are on the host, and begins to download [end, next_end).
+  // Copies blocks [first, end) from the GPU to the host, and returns them. It also starts copying
+  // the next chunk, [end, next_end), in the background.
   std::optional<StagedChunk> download(size_t first, size_t end, size_t next_end) {
     std::optional<StagedChunk> here = ahead_ ? std::exchange(ahead_, {}) : request(first, end);
     if (!wait()) return std::nullopt;

@@ -1,10 +1,9 @@
-// These functions move GPU blocks through two page-locked staging buffers: while the host works on
-// one chunk, the GPU copies the other. TCP always uses staging, and so does any part of a pool that
-// is not page-locked.
+// These functions copy GPU blocks through two page-locked host buffers. The CPU works on one buffer
+// while the GPU uses the other. Such staging is needed for TCP, and for node memory that is not
+// page-locked.
 //
-// A block's layout on the GPU can differ from its stored layout. Normally, a gather/scatter kernel
-// converts it while copying to or from the staging buffer. If the GPU cannot run that kernel, the
-// CPU converts the layout instead.
+// A block may have one layout on the GPU and another in the store. A gather/scatter kernel converts
+// between the two as it copies. If the GPU cannot run that kernel, the CPU does the conversion.
 //
 // Threads: any thread may call these functions.
 // REQUIRES: the blocks are in GPU memory. Only wipe() also accepts host memory.
@@ -20,7 +19,7 @@ namespace kvstore {
 // Fetches blocks into a host buffer, and then copies them to the GPU. A failed fetch leaves its GPU
 // block untouched.
 //
-// `at` is the starting offset in each GPU block. A nonzero offset requires the gather/scatter
+// `at` is the starting offset in each GPU block. It must be 0 if the GPU cannot run kvstore's copy
 // kernel.
 GetOutcome fill_staged(const Memories& blocks, const CallLimits& limits, const Fetch& fetch,
                        uint64_t at = 0);

@@ -8,8 +8,8 @@ namespace {
 // One request may cover this many blocks, summed over all KV groups.
 constexpr size_t kMessageBlocksMax = 64 * kBatchBlocksMax;
 
-// Block keys depend on the writer's tensor-parallel size, which the reader does not know. A Guess
-// holds one candidate size and the keys that rank 0 would have used.
+// A block's key depends on the TP size of the engine that wrote it, so a reader must guess that
+// size. This struct holds one guessed size, and rank 0's keys for that size.
 struct Guess {
   std::vector<BlockKey> keys;
   uint16_t size;
@@ -20,8 +20,8 @@ struct GuessedBlock {
   size_t block;
 };
 
-// Returns the blocks in `left` that are stored. It checks tensor-parallel rank 0 if `first` is
-// true, and ranks 1 and up otherwise.
+// Filters `left`, keeping the blocks that the store has. If `first` is true, only TP rank 0 is
+// checked. If it is false, all the other ranks are checked.
 std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBlock> left,
                                       bool first) {
   const auto ranks_of = [&](const GuessedBlock& one) {
@@ -47,9 +47,8 @@ std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBl
   return whole;
 }
 
-// Finds the tensor-parallel size that each block was written with. The answer is the first
-// candidate size for which every rank has stored the block. Checking rank 0 before the others rules
-// out most sizes cheaply.
+// Finds the TP size that each block was written with. A guessed size is right if all its ranks have
+// stored the block. Rank 0 is checked first, which rules out most guesses cheaply.
 void try_guesses(KeyCalls& store, const std::vector<Guess>& guesses) {
   std::vector<GuessedBlock> candidates;
   for (const Guess& guess : guesses) {
@@ -94,7 +93,7 @@ std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,
                                              std::span<const wire::Group> groups, bool counted,
                                              bool gaps, const FindWriters& find) {
   std::vector<wire::Writers> all;
-  // `reached` says how far into the prompt the first KV group matched, as a number of keys.
+  // `reached` is the position in the prompt's keys at which the first KV group's hits end.
   size_t reached = 0;
   for (const wire::Group& group : groups) {
     const bool is_first = all.empty(), is_prefix = is_first && counted && !gaps;
@@ -136,8 +135,8 @@ wire::GroupsMatched match_groups_by_keys(KeyCalls& store, const wire::MatchGroup
                         bool is_prefix) {
     const auto guess = [&](size_t from, size_t end) {
       for (const uint16_t size : group.sizes) {
-        // To save lookups, try an alternative tensor-parallel size only if it had hits in the first
-        // KV group.
+        // The first TP size in the list is always tried. To save lookups, skip any other size that
+        // had no hits in the first KV group.
         if (found && size != group.sizes.front() && !found->contains(size)) continue;
         guesses.push_back(
             {keys_of_group(question.keys, group, {0, size}, first + from, first + end), size,

@@ -15,18 +15,18 @@ bool fits_message(KeySpan chain, std::span<const wire::Group> groups);
 std::vector<BlockKey> keys_of_group(KeySpan chain, const wire::Group& group, Shard shard,
                                     size_t first = 0, size_t end = SIZE_MAX);
 
-// A FindWriters callback looks up one KV group's blocks from index `first` on. For each block, it
-// outputs the writer's tensor-parallel size, or zero for a miss. If `is_prefix` is set, it may stop
-// at the first miss.
+// This callback looks up one KV group's blocks, starting at index `first`. It outputs the TP size
+// that each block was written with, or 0 for a miss. If `is_prefix` is set, it may stop at the
+// first miss.
 using FindWriters =
     std::function<void(const wire::Group&, size_t first, std::span<uint16_t>, bool is_prefix)>;
-// Calls `find` to look up each KV group's blocks. The first lookup must be synchronous, because the
-// others depend on its result. `find` may defer the others and run them in one batch.
+// Calls `find` once per KV group. `find` must answer at once for the first group, because the later
+// lookups depend on that answer. It may batch the later lookups and answer them afterwards.
 std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,
                                              std::span<const wire::Group> groups, bool counted,
                                              bool gaps, const FindWriters& find);
 
-// A caller can pass this callback to look up the first KV group's prefix itself, in place of
+// This optional callback finds the stored prefix of the first KV group. The default is
 // store.match().
 using MatchFirstGroup = std::function<Matched(KeySpan)>;
 // Finds a prompt's stored blocks in every KV group, using only ordinary key lookups. On a remote

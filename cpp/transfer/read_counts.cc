@@ -45,8 +45,8 @@ void ReadCounts::matched(Keys keys, size_t hits) {
     const Entry entry = entry_of(key);
     entry.set(std::min(entry.times + 1, kTimesMax));
   }
-  // These keys have just missed, so forget that they matched earlier. Otherwise one lost block
-  // could be counted both as a miss and as a failed read.
+  // The remaining keys are misses, so stop expecting the client to read them. Otherwise, one lost
+  // block could count both as a miss and as a failed read.
   for (const BlockKey& key : keys.subspan(hits)) {
     if (const Entry entry = entry_of(key); entry.times > 0) entry.set(0);
   }

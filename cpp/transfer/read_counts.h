@@ -23,20 +23,22 @@ class ReadCounts {
   using Statuses = std::span<const Status>;
   explicit ReadCounts(KeyCalls& store) : store_(store) {}
 
-  // Remembers that a lookup found the first `hits` keys, so that a failure to read them can be
-  // counted later. The server has already counted the lookup itself.
+  // Remembers which blocks a lookup found, so that failed reads of them can be counted later.
+  // `hits` is the length of the matched prefix. Use this method for lookups that the server counts
+  // itself.
   void matched(Keys keys, size_t hits);
-  // Reports a lookup that the server has not counted. Every status except kMiss is a hit.
+  // Sends a lookup's result to the server, for the hit statistics. Any status other than kMiss
+  // counts as a hit.
   //
-  // If `chain` is set, every key after the first miss also counts as a miss. Set `were_read` if the
-  // client has already read the blocks.
+  // Set `chain` for a prefix lookup, in which the hits end at the first miss. Set `were_read` if
+  // the client has already read the blocks.
   void looked_up(Keys keys, Statuses statuses, bool chain, bool were_read);
 
   // Counts the cache hits that a get failed to read. Each hit counts at most once, even if
   // the get is retried.
   void read(Keys keys, Statuses statuses);
-  // Counts the cache hits that disappeared before the client could lease them. Pass the result to
-  // read_leased().
+  // A block can disappear after a lookup finds it and before the client leases it. This method
+  // counts such blocks. It returns the `awaited` argument for read_leased().
   std::vector<bool> leased(Keys keys, const std::vector<bool>& is_leased);
   // Counts failed reads of leased blocks. A block that is read in several calls counts at most
   // once.
@@ -44,8 +46,8 @@ class ReadCounts {
   void add_unread(Unread cause, uint64_t blocks);
 
  private:
-  // A hash table, `awaited_`, tracks the cache hits that the client has yet to read. A collision
-  // or race can lose an entry, which only affects statistics.
+  // A hash table with 2^kIndexBits entries tracks the blocks that the client has found but not yet
+  // read. A collision or race can lose an entry, which affects only statistics.
   static constexpr unsigned kIndexBits = 17;
   static constexpr uint32_t kTimesMax = 255;
   // An Entry packs a key's 24-bit hash and an 8-bit count of expected reads into one word.

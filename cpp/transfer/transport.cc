@@ -156,7 +156,8 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
     const CallLimits own = left.for_chunk();
     PutOutcome done = put_chunk(chunk, first, end, own);
     Status rest = done.statuses.back();
-    // If the previous chunk has already been evicted, the prompt does not fit into the pool.
+    // Stop if the node has already evicted this put's previous chunk. That means that the prompt is
+    // too large for the node's memory.
     if (request.chain && first > 0 && !done.parent_held && rest <= Status::kExists)
       rest = Status::kOutOfSpace;
     append(std::move(done), &all);
@@ -164,8 +165,8 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
     if (rest <= Status::kMiss) limits.note_progress();
     if (rest == Status::kOutOfSpace && !request.chain) {
       left.deadline = limits.for_chunk().for_copy().deadline;
-      // These blocks are independent, so one failure does not make the rest useless. Try the rest,
-      // but do not wait for space again.
+      // The node is full. These blocks do not form a prefix, so the later ones are still worth
+      // storing. Try them without waiting for space.
       left.waits = false;
       continue;
     }

@@ -60,20 +60,20 @@ struct CallLimits {
   bool waits = true;  // If set, a put waits for space until the deadline.
   // `traffic` is required if `yield_until` or `idle_timeout` is set.
   Traffic* traffic = nullptr;
-  Nanos yield_until = 0;   // A save lets loads go first until this time.
+  Nanos yield_until = 0;   // Until this time, loads have priority over this save.
   Nanos idle_timeout = 0;  // If not zero, the call times out after this long without progress.
-  // Limits how much a request for several blocks may load from SSD (0 means no limit). A larger
-  // request loads nothing, and the client retries in smaller batches (get_in_steps.h).
+  // One request may load this many bytes from SSD (0 means no limit). If a batch of blocks needs
+  // more, the node loads none, and the client retries in smaller batches (get_in_steps.h).
   uint64_t ssd_bytes_max = 0;
-  // A large get is split into several requests. `whole_get` holds the keys of all those requests,
-  // so that the blocks can be marked as recently used together.
+  // If this request is part of a larger get, `whole_get` holds all the keys of that get. They are
+  // needed to mark the blocks as recently used.
   WholeGet* whole_get = nullptr;
 
-  // Returns the limits for the copy phase of a put. Waiting for space may have used up the whole
-  // timeout. In that case, the put gets a little extra time to finish (timing.call.late_commit).
+  // Returns the limits for copying a put's data. If the put used up its timeout while it waited for
+  // space, it gets a little extra time (timing.call.late_commit).
   CallLimits for_copy() const;
-  // Returns the limits for the next request of a large transfer. The idle timeout becomes a fixed
-  // deadline, measured from the most recent progress.
+  // Returns the limits for the next request of a large transfer. If there is an idle timeout,
+  // recent progress extends the deadline.
   CallLimits for_chunk() const;
   bool must_yield() const {
     return yield_until != 0 && traffic->loads.load(std::memory_order_relaxed) > 0 &&
@@ -87,7 +87,7 @@ struct CallLimits {
     return deadline != kNever && monotonic_now() > deadline &&
            (idle_timeout == 0 || for_chunk().passed());
   }
-  // A cancelled put commits nothing more, because its caller may already have changed the bytes.
+  // After cancelling a put, the caller may reuse its buffers. The put must then stop committing.
   bool is_cancelled() const { return cancelled != nullptr && cancelled->load(); }
   bool stopped() const { return is_cancelled() || Interrupt::look(); }
 };
@@ -98,8 +98,9 @@ inline Status early_end(const CallLimits& limits) {
   return limits.passed() ? Status::kTimedOut : Status::kOk;
 }
 
-// Returns true once a call has spent a quarter of its timeout waiting for free DRAM. To free it
-// faster, the node then drops evicted blocks instead of writing them to SSD.
+// A call may have to wait for DRAM while evicted blocks are written to SSD. This function returns
+// true after a quarter of the call's timeout. The node then drops evicted blocks without writing
+// them.
 inline bool disk_is_late(Nanos began, Nanos deadline) {
   return monotonic_now() >= began + (std::max(deadline, began) - began) / 4;
 }
@@ -162,8 +163,8 @@ struct GetOutcome {
   }
   std::vector<Status> statuses;
   std::vector<uint64_t> bytes;
-  // If a destination buffer is too small, the get stops. `too_small` then holds that buffer's index
-  // and the size that it needs.
+  // A get stops if a destination buffer is too small. This field then holds the buffer's index and
+  // the required size.
   std::optional<std::pair<size_t, uint64_t>> too_small;
   // If set, the lease ended before the read finished. The node may still be healthy.
   bool revoked = false;
@@ -192,7 +193,7 @@ enum class KeyOperation : uint8_t {
   kUnpin,
   kKeep,
   kPrefetch,
-  // kUnkeep releases only a persistent pin. It needs wire version 4.
+  // kUnkeep releases a persistent pin, and leaves other pins in place. It needs wire version 4.
   kUnkeep,
   // kUnpinOwn releases only a pin held by the caller's session. It needs wire version 5.
   kUnpinOwn,
@@ -210,8 +211,7 @@ struct Removed {
   size_t count = 0;
   // Each key has one byte of flags (see wire::Applied). Nodes before wire version 4 return none.
   std::vector<uint8_t> results{};
-  // `reached` identifies the set of nodes that handled the request. It is the sum of their random
-  // ids.
+  // `reached` is a fingerprint of the nodes that handled the request: the sum of their random ids.
   uint64_t reached = 0;
 };
 class AllNodes;  // client/all_nodes.h defines this class.
@@ -255,11 +255,12 @@ class Endpoint {
   // Describes how GPU blocks are transferred. The text is empty before use_gpu().
   virtual std::string gpu_path() = 0;
   virtual std::vector<PathReport> paths() = 0;
-  // Marks this client as a prefill engine: from now on, the blocks that it gets or puts are
-  // expected to be read soon by a decode engine.
+  // Marks this client as a prefill engine. Whenever the client gets or puts a block, the store then
+  // expects a decode engine to read that block soon.
   virtual void begin_handovers() = 0;
-  // Asks servers older than wire version `before_wire` to use LRU for this client's blocks. Their
-  // adaptive policy could evict just one KV group of a prompt, making the other groups useless.
+  // Asks old servers to evict this client's blocks by LRU. Their adaptive policy could evict one KV
+  // group of a prompt, which makes the other groups useless. A server is old if its wire version is
+  // below `before_wire`.
   virtual void evict_by_lru(uint16_t before_wire) = 0;
   // Sets the number of tokens per block, for the hit statistics.
   virtual void set_block_tokens(uint32_t tokens) = 0;
@@ -283,8 +284,8 @@ class PutCalls {
   // REQUIRES: the range is aligned to checksum boundaries.
   virtual Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                        const CallLimits& limits) = 0;
-  // Makes the first `end` blocks of a put visible to readers. The remaining blocks are aborted, and
-  // their status is set to `otherwise`.
+  // Makes blocks [0, end) of a put visible to readers, and aborts the rest. The last argument is
+  // the status to report for the aborted blocks.
   virtual PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) = 0;
   // Writes whole blocks and commits what was written. A transport may overlap the two steps.
   virtual PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
@@ -294,7 +295,7 @@ class PutCalls {
   // write_and_commit() in turn.
   PutOutcome put_in_steps(const PutRequest& request, const Memories& blocks,
                           const CallLimits& limits);
-  // A transport can use this as its write_and_commit().
+  // This helper implements write_and_commit() by calling write() and then commit().
   PutOutcome write_then_commit(GrantBatch& grants, const Memories& blocks,
                                const CallLimits& limits);
 };
@@ -311,8 +312,8 @@ class GetCalls {
   virtual GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                           const CallLimits& limits) = 0;
   virtual Released release(LeaseBatch& leases) = 0;
-  // Lets the caller read the leased blocks in place, without a copy. Returns false if the leases
-  // have ended, or if such zero-copy readers would hold too much of the node's memory.
+  // Lets the caller read the leased blocks without copying them. Returns false if the leases have
+  // ended, or if zero-copy reads would tie up too much of the node's memory.
   virtual bool make_view(LeaseBatch& leases) = 0;
   virtual std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) = 0;
   virtual std::vector<Status> verify(LeaseBatch& leases) = 0;  // Checks each block's checksums.
@@ -328,8 +329,8 @@ class KeyCalls {
   // if every tensor-parallel rank has stored it. The LRU order does not change.
   virtual Matched match(KeySpan keys, size_t skip, uint16_t ranks) = 0;
   virtual std::vector<bool> exists(KeySpan keys) = 0;
-  // Works like exists(), but also fetches the namespace's version, so that the client notices a
-  // clear(). Throws system_error if no server can be reached.
+  // Returns whether each key is stored. Unlike exists(), it also detects that the namespace has
+  // been cleared. Throws system_error if no server can be reached.
   virtual std::vector<bool> match_each(KeySpan keys) = 0;
   // Finds a prompt's stored blocks in every KV group, and the tensor-parallel size that each block
   // was written with (group_match.h). Throws system_error if no server can be reached.
@@ -380,14 +381,14 @@ class Transport : public Endpoint,
                   public KeyCalls,
                   public AdminCalls {
  public:
-  // The transport does not update read_counts itself. Its callers must record the user's lookups
-  // and reads there.
+  // read_counts collects the client's hit statistics. The transport's callers must update it after
+  // each lookup or read.
   ReadCounts read_counts{*this};
 };
 
 // ---- calls in chunks
 
-// A transfer of host memory restarts its idle timeout each time it has moved this many bytes.
+// A transfer without a GPU restarts its idle timeout after every chunk of this size.
 inline constexpr uint64_t kProgressBytes = uint64_t{16} << 20;
 
 // Returns the end index of the chunk that starts at block `first`. The chunk has as many blocks as
@@ -407,8 +408,8 @@ std::vector<T> pick(std::span<const T> all, std::span<const size_t> wanted) {
   for (const size_t i : wanted) picked.push_back(all[i]);
   return picked;
 }
-// Returns a smaller put that writes only blocks [first, end). It still lists the keys of the
-// earlier blocks, because they are the prefix of the new ones.
+// Returns a put request for blocks [first, end) only. The keys of the earlier blocks stay in the
+// request, to identify the prefix.
 PutRequest slice(const PutRequest& request, size_t first, size_t end);
 
 // A large transfer is split into chunks of consecutive blocks. Given the index of a chunk's first
@@ -421,8 +422,7 @@ using PutChunk =
 PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
                          const ChunkEnd& end_of, const PutChunk& put_chunk);
 
-// A Fetch callback reads one chunk of a get into `blocks`. `first` is the index of the chunk's
-// first block.
+// This callback reads consecutive blocks from the store into `blocks`, starting at index `first`.
 using Fetch = std::function<GetOutcome(size_t first, const Memories& blocks, const CallLimits&)>;
 
 using GetChunk = std::function<GetOutcome(size_t first, size_t end, const CallLimits&)>;

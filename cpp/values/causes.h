@@ -75,8 +75,8 @@ inline uint16_t world_size_of(const BlockKey& key) {
   return static_cast<uint16_t>(key.bytes[kChainBytes + 2] << 8 | key.bytes[kChainBytes + 3]);
 }
 
-// The store remembers recent evictions, so that it can explain misses. For a sample of 1 key in 32
-// (2^kLongShift), it keeps a longer history.
+// The store remembers recent evictions, so that it can explain misses. One key in 2^kLongShift is
+// remembered for longer than the rest.
 inline constexpr unsigned kLongShift = 5;
 // The store keeps a longer eviction history for 1 block in 32. This bit is set in the fingerprints
 // of those blocks.

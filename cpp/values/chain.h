@@ -24,8 +24,8 @@ struct Shard {
   uint16_t world_size = 1;
 };
 
-// with_rank() and with_shard() write a whole 64-bit word. Writing single bytes would cause a
-// store-forwarding stall when the key is hashed next.
+// Returns the key with its rank replaced. The function writes a whole 64-bit word, which avoids a
+// store-forwarding stall when the key is hashed.
 inline BlockKey with_rank(const BlockKey& key, uint16_t rank) {
   auto words = std::bit_cast<std::array<uint64_t, 4>>(key.bytes);
   words[3] = (words[3] & ~(uint64_t{UINT16_MAX} << 32)) | uint64_t{std::rotl(rank, 8)} << 32;
@@ -40,16 +40,16 @@ inline BlockKey with_shard(const BlockKey& key, Shard shard) {
 // Up to this world size, all ranks of a block share one entry in the master's index.
 inline constexpr uint16_t kGroupedRanksMax = 64;
 
-// If a prompt prefix has at least this many blocks, a client sends its keys to a node only once.
-// Later puts refer to the prefix by its chain_id(), which is never zero.
+// A client sends the keys of a long prefix (this many blocks or more) to a node only once. Later
+// puts send just the prefix's chain_id(), which is never zero.
 inline constexpr size_t kLongChainBlocks = 256;
 inline uint64_t chain_id(const BlockKey& last, size_t depth) {
   return mix(hash_key(last, 0) + depth) | 1;
 }
 
-// Computes one key per full block of tokens. Each hash includes the previous one, starting from
-// `parent`, so a key identifies the whole prefix. For a prompt's first block, `parent` is the
-// namespace's root hash.
+// Computes one key per full block of tokens. The hashes are chained, so each key identifies the
+// whole prefix. `parent` is the hash of the preceding block, or the namespace's root hash at the
+// start of a prompt.
 //
 // `extra` is either empty, or holds one length-prefixed string of additional hash input per block.
 // REQUIRES: block_tokens > 0, and keys.size() == tokens.size() / block_tokens.

@@ -8,8 +8,8 @@
 namespace kvstore {
 
 enum class CopyLoop : uint8_t {
-  // This loop uses non-temporal stores and prefetches. On AMD Zen 3 it is 1.25 to 1.4 times as fast
-  // as ordinary stores.
+  // This loop uses non-temporal instructions to store and to prefetch. On AMD Zen 3, it is 1.25 to
+  // 1.4 times as fast as a loop with ordinary stores.
   kStreaming,
   // This loop uses ordinary stores, and prefetches into L2. On Intel Skylake it is 2.2 times as
   // fast as kStreaming.
@@ -25,8 +25,9 @@ CopyLoop copy_loop();
 // Returns the selected loop's name, or null if KVSTORE_COPY_LOOP is invalid for this CPU.
 const char* copy_loop_name();
 
-// Returns whether Linux would be slow to copy page-aligned data to `target`. That happens on AMD
-// CPUs with FSRM when `target` is 1 to 31 bytes into a page. Large malloc() buffers start there.
+// Returns true if Linux would be slow to copy page-aligned data to `target`. On AMD CPUs with fast
+// `rep movsb` (FSRM), a target at page offset 1 to 31 is slow. Large malloc() buffers have such an
+// offset.
 bool kernel_copies_slowly_to(uintptr_t target);
 
 }  // namespace kvstore

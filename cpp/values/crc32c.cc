@@ -50,8 +50,8 @@ constexpr auto kPastBytes = [] {
   return powers;
 }();
 
-// The Shift class combines the checksums of two byte strings A and B, for a fixed length of B:
-// crc(AB) = Shift(length of B)(crc(A)) ^ crc(B).
+// This class helps to compute the CRC of two concatenated strings A and B. If `shift` is
+// constructed with B's length, then crc(AB) = shift(crc(A)) ^ crc(B).
 class Shift {
  public:
   explicit Shift(uint64_t bytes) {
@@ -98,9 +98,8 @@ uint64_t load8(const uint8_t* from) {
   return word;
 }
 
-// On CPUs without AVX, this fallback copies 8 KiB at a time and then checksums those bytes. The
-// checksum reads the destination, which is still in cache. It therefore matches the stored bytes
-// even if another thread modifies the source.
+// This fallback for CPUs without AVX copies 8 KiB at a time, so that the data stays in cache. It
+// computes the checksum from the copy, because another thread might modify the source.
 template <uint32_t (*crc32c_path_fn)(uint32_t, const void*, size_t)>
 uint32_t copy_in_pieces(uint32_t crc, void* target, const void* source, size_t bytes) {
   constexpr size_t kPieceBytes = 8192;
@@ -133,13 +132,13 @@ Three three_in_turn(const ThreePieces& pieces, size_t bytes) {
 
 constexpr size_t kLineBytes = 64;
 
-// The input is checksummed as three parallel ranges of up to this many cache lines (21 KiB) each.
-// Ranges of 5-16 KiB were 5-20% slower, and 32 KiB ranges suffer from 4K aliasing.
+// The CRC loop works on three ranges at once. Each range has at most this many cache lines (21
+// KiB). Ranges of 5-16 KiB were 5-20% slower, and ranges of 32 KiB suffer from 4K aliasing.
 constexpr size_t kLaneLinesMax = 341;
 static_assert(kLaneLinesMax % 64 > 8 && kLaneLinesMax % 64 < 56);
 
-// Multiplying a CRC by entry i has the effect of appending i cache lines of zeros. The instructions
-// in shift_lines() also multiply the result by x^33, so each entry is divided by x^33 in advance.
+// kShifts[i] is the factor that extends a CRC over i cache lines of zeros. Each factor is divided
+// by x^33, to cancel an extra x^33 that shift_lines() introduces.
 constexpr auto kShifts = [] {
   std::array<uint32_t, 2 * kLaneLinesMax + 1> shifts{};
   const uint32_t line = power_of_x(8 * kLineBytes);
@@ -216,8 +215,8 @@ KVSTORE_CRC_TARGET uint32_t crc32c_lanes(uint32_t crc, const void* data, size_t 
   return ~static_cast<uint32_t>(sum);
 }
 
-// Checksums three buffers in one interleaved loop. If the buffers are short, it prefetches the
-// memory that follows them, which the next call is likely to read.
+// Computes the checksums of three buffers in one loop. If the buffers are short, the loop also
+// prefetches the memory after them, which is likely to be read next.
 KVSTORE_CRC_TARGET Three three_lanes(const ThreePieces& pieces, size_t bytes) {
   const auto [a, b, c] = pieces;
   uint64_t first = UINT32_MAX, second = UINT32_MAX, third = UINT32_MAX;
@@ -244,19 +243,19 @@ KVSTORE_CRC_TARGET Three three_lanes(const ThreePieces& pieces, size_t bytes) {
 
 #if defined(__x86_64__)
 
-// Copies smaller than this never use non-temporal stores. On Zen 3, such stores were 1.05x as fast
-// as ordinary ones at 2 KiB, 1.25x at 4 KiB and 1.4-1.6x at 64 KiB.
+// A copy must be at least this large to use non-temporal stores. On Zen 3, their speedup was 1.05x
+// at 2 KiB, 1.25x at 4 KiB and 1.4-1.6x at 64 KiB.
 //
-// Ordinary stores beat non-temporal ones (by 1.1-1.7x) only if the target is already in the CPU
-// cache, which is rare in a large pool.
+// If the target is already in the CPU cache, ordinary stores are 1.1-1.7x faster than non-temporal
+// ones. That case is rare in a large memory pool.
 constexpr size_t kStreamBytesMin = 2048;
 
 // The copy loop prefetches this many bytes ahead; anything from 256 to 1024 performed alike.
 // Without prefetching, copies at random addresses were 10-25% slower (measured without huge pages).
 constexpr size_t kPrefetchBytes = 512;
 
-// A short copy (up to about 3 * 6 KiB) prefetches past its end, because that memory is usually
-// copied next. This made 4-16 KiB copies 1.5x faster.
+// A copy is split into three ranges. If each is at most this long, the loop prefetches past the end
+// of the source, where the next copy usually starts. This made 4-16 KiB copies 1.5x faster.
 constexpr size_t kShortLaneBytes = size_t{6} << 10;
 
 KVSTORE_COPY_TARGET inline uint64_t add32(uint64_t crc, __m256i words) {
@@ -282,16 +281,17 @@ KVSTORE_COPY_TARGET inline __m256i load32(const uint8_t* from) {
   return _mm256_loadu_si256(reinterpret_cast<const __m256i*>(from));
 }
 
-// Returns how many cache lines each of the three parallel CRC streams covers. Lengths near a
-// multiple of 4 KiB are avoided, because 4K aliasing made them up to ten times slower.
+// The input is split into three ranges, and this function returns their length in cache lines. It
+// avoids lengths near a multiple of 4 KiB, which were up to ten times slower due to 4K aliasing.
 inline size_t lane_lines(size_t bytes) {
   const size_t lines = std::min(bytes / (3 * kLineBytes), kLaneLinesMax);
   const size_t phase = lines % 64;
   return lines > 32 && (phase < 8 || phase > 56) ? lines - 16 : lines;
 }
 
-// Loads each word only once, so the checksum matches the copy even if another thread modifies the
-// source. One load is also 1.3x faster than two (10x with 4K aliasing).
+// This loop reads each source word once, for both the copy and the checksum. The two therefore
+// agree even if another thread modifies the source. Reading twice was 1.3x slower (10x with 4K
+// aliasing).
 template <bool streaming, int locality>
 KVSTORE_COPY_TARGET uint64_t copy_lanes(uint64_t sum, uint8_t* to, const uint8_t* from,
                                         size_t lines) {
@@ -387,8 +387,8 @@ uint32_t copy_crc32c_avx(uint32_t crc, void* target, const void* source, size_t 
 
 #define KVSTORE_FOLD_TARGET __attribute__((target("sse4.2,pclmul,avx512f,vpclmulqdq")))
 
-// Performs one step of CRC folding. Given cache line i, it returns a value to XOR into line
-// i + `lines`. Line i can then be dropped without changing the CRC.
+// CRC folding shortens the input by merging one cache line into a later one. This function returns
+// the value to XOR into the later line. `lines` is the distance between the two.
 template <unsigned lines>
 KVSTORE_FOLD_TARGET inline __m512i fold(__m512i line) {
   // The multiplication below introduces an extra factor of x^33, so subtract 33 from the exponents.
@@ -406,9 +406,8 @@ KVSTORE_FOLD_TARGET inline __m512i take_line(uint8_t* to, const uint8_t* from, s
   return line;
 }
 
-// Reduces the input to 64 bytes with the same CRC, and then checksums those bytes. It uses
-// carry-less multiplication, with four accumulators to hide the latency. For data in cache, this is
-// 2.8 times as fast as the CRC instruction alone.
+// Computes a CRC by carry-less multiplication ("folding"). Four accumulators hide the latency of
+// the multiplications. For data in cache, this is 2.8 times as fast as the CRC instruction.
 //
 // REQUIRES: `bytes` is a multiple of 64 and at least 256. If `copies` is set, `to` is 64-byte
 // aligned.
