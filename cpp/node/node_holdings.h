@@ -1,4 +1,5 @@
-// NodeHoldings gives the hit statistics a read-only view of a node's blocks. It is thread-safe.
+// NodeHoldings is a read-only, thread-safe view of a node's blocks. It is used to compute hit
+// rates.
 #pragma once
 
 #include "hit_stats/holdings.h"

@@ -12,8 +12,8 @@ constexpr Nanos kStepPause = 100 * kMillisecond;
 constexpr uint64_t kStepShare = 256;
 constexpr size_t kUnplannedKeysMax = wire::kPromptKeysMax / 4;
 constexpr size_t kVictimsPerStep = 4096;
-// A node logs its added and dropped blocks in one queue per master. A standalone node has no
-// masters, so the eviction planner can use queue 0.
+// A node keeps one log of block changes for each master. A standalone node has no masters, so log 0
+// is free for this planner to use.
 constexpr size_t kLog = 0;
 
 }  // namespace
@@ -40,12 +40,13 @@ void OwnPlanner::step(Nanos now) {
     spaces_ = blocks_.hints.spaces();
     take_changes();
     plan_->set_room(room());
-    // Limit the work per call. When the cache has just been emptied, the policy may want to evict
-    // all of its entries at once.
+    // Limit the number of evictions, so that one call cannot take too long. The policy may ask for
+    // very many, for example after a clear.
     size_t victims_left = kVictimsPerStep + prompts_.num_keys();
     prompts_.feed(*plan_, SIZE_MAX, [](const std::string&) { return Plan::Tenant{0}; });
     if (now_ - scrubbed_at_ >= kStepPause) {
-      // The node's change log can overflow, so the policy may still list blocks that are gone.
+      // Make the policy forget blocks that no longer exist. It can miss some removals when the
+      // node's change log overflows.
       plan_->scrub();
       scrubbed_at_ = now_;
     }

@@ -1,5 +1,6 @@
-// OwnPlanner runs the adaptive eviction policy (policy/plan.h) on a node that has no master. The
-// policy learns from the prompts that clients look up. It usually processes them at the next put.
+// OwnPlanner runs the adaptive eviction policy (policy/plan.h) on a node that has no master. It
+// queues the prompts that clients look up, and usually passes them to the policy during the next
+// put.
 // Threads: any. mutex_ is taken before all other locks.
 #pragma once
 
@@ -34,7 +35,7 @@ class OwnPlanner final : public Plan::Store {
   Prompts prompts_;
   // Holds the time of the next eviction plan update, or kNever if no prompt has arrived yet.
   std::atomic<Nanos> due_{kNever};
-  // The eviction plan is also updated when the total bytes written to the node reach `due_bytes_`.
+  // When the node's count of written bytes reaches this value, the eviction plan needs an update.
   std::atomic<uint64_t> due_bytes_{UINT64_MAX};
   std::mutex mutex_;
   // mutex_ guards the members below.

@@ -8,8 +8,7 @@ constexpr uint64_t kPrefetchedShare = 4, kPrefetchBatchShare = 16;
 constexpr uint64_t kPrefetchBatchBytes = uint64_t{64} << 20;
 // The timeout is short, because a stuck prefetch delays every get that needs the same blocks.
 constexpr Nanos kPrefetchTimeout = 1'000 * kMillisecond;
-// While more keys than this are queued, new prefetch requests are ignored. Their blocks are read
-// from the SSD when a client gets them.
+// New prefetch requests are ignored while the queue holds more than this many keys.
 constexpr size_t kPrefetchKeysMax = size_t{1} << 20;
 constexpr Nanos kPrefetchTtl = 60'000 * kMillisecond;
 constexpr std::chrono::milliseconds kLookAtReads{50};
@@ -87,8 +86,8 @@ void Prefetcher::promote(Batch batch) {
   unread_.push_back(std::move(batch));
 }
 
-// Marks the whole prompt as recently used after a prefetch. Otherwise LRU would evict the start of
-// the prompt first, which would make the rest useless.
+// Marks the whole prompt as recently used. A prefetch may load only the end of a prompt, and LRU
+// must not evict the start before the end.
 void Prefetcher::touch(KeySpan chain, const Namespace& space) {
   const uint64_t number = blocks_.clock.next(monotonic_now());
   blocks_.stripes.for_keys(chain, space, [&](size_t i, const BlockName& name) {
@@ -123,7 +122,8 @@ bool Prefetcher::has_room(uint64_t bytes) {
     return batch.keys.empty() || batch.expires < now;
   });
   for (const Batch& batch : unread_) bytes += batch.bytes;
-  // Subtract the blocks that clients have read by now. They are most likely in the oldest batches.
+  // A prefetched block stops counting toward the limit once a client has read it. Look for such
+  // blocks, starting with the oldest batch.
   for (auto batch = unread_.begin(); bytes > unread_bytes_max_ && batch != unread_.end(); ++batch) {
     bytes -= batch->bytes;
     keep_unread(&*batch);

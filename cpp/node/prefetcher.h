@@ -1,7 +1,7 @@
 // While a request waits in an engine's queue, Prefetcher loads its blocks from SSD into DRAM.
 //
-// Prefetching must not push everything else out of DRAM. It therefore pauses when unread blocks
-// fill a quarter of the pool. Each prefetch request expires after a minute.
+// Blocks that are prefetched but not yet read may fill at most a quarter of the DRAM pool. This
+// leaves room for other blocks. A prefetch request expires after a minute.
 // Threads: any. The prefetch thread starts on first use.
 #pragma once
 
@@ -31,8 +31,8 @@ class Prefetcher {
     std::vector<BlockKey> keys{};
     uint64_t bytes = 0;
     Nanos expires = 0;
-    // `chain` lists all keys of the prompt, so that they can be marked as recently used after the
-    // prefetch. It is set only in the prompt's last batch.
+    // In a prompt's last batch, `chain` lists all keys of the prompt. They are marked as recently
+    // used when the prefetch ends.
     std::vector<BlockKey> chain{};
   };
   void run();

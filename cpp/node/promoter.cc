@@ -11,8 +11,8 @@ namespace {
 constexpr std::chrono::milliseconds kRoomPause{1};
 constexpr std::chrono::milliseconds kClaimPause{20};
 
-// Copies a block into its slot, and returns whether its checksum matches. An empty `bytes` means
-// that the data is already in the slot.
+// Copies `bytes` into a DRAM slot, and returns whether the block's checksum matches. Pass an empty
+// span if the data is already in the slot.
 bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& record,
                std::span<const uint8_t> bytes) {
   if (record.parts.size() != (record.length + record.part_bytes - 1) / record.part_bytes)
@@ -35,8 +35,8 @@ bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& rec
 
 struct Promoter::Promotion {
   size_t item;
-  // The request found this many of its earlier blocks in DRAM. Loading this block must not evict
-  // them.
+  // `held_before` is the number of earlier blocks of the request that were already in DRAM. They
+  // must not be evicted to make room for this block.
   size_t held_before;
   BlockName name;
   TierBlock block;
@@ -74,8 +74,8 @@ Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool ru
   for (size_t i = 0; i < keys.size(); ++i) {
     const BlockName name = blocks_.stripes.name(keys[i], space);
     const Stamp stamp = make_stamp(batch, i);
-    // Blocks already in DRAM are leased, so that promoting the rest of the request cannot evict
-    // them.
+    // If the block is already in DRAM, lease it. Otherwise it could be evicted while we load the
+    // request's other blocks.
     if (const auto here = table.lease(name, stamp, false)) {
       leases.entries.push_back(here->entry);
     } else if (auto block = blocks_.tier_index.use_demoted(name, stamp)) {
@@ -87,8 +87,8 @@ Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool ru
       break;
     }
   }
-  // If the blocks exceed this request's limit on SSD bytes, load none of them. The client then asks
-  // again in smaller batches. A single block is exempt from the limit.
+  // If the request needs too much data from the SSD, load nothing. The client will retry with
+  // smaller batches.
   if (limits.ssd_bytes_max != 0 && bytes > limits.ssd_bytes_max && promotions.size() > 1)
     return leases;
   {
@@ -124,7 +124,8 @@ void Promoter::unclaim(Promotion& one) {
   released_.notify_all();
 }
 
-// Claims the right to promote a block. Fails if another call is promoting it, or has just done so.
+// Reserves a block, so that no other thread loads it from the SSD. Returns false if another thread
+// got there first.
 bool Promoter::claim(const BlockName& name) {
   const std::lock_guard lock(mutex_);
   return blocks_.table.tier_of(name) == TierKind::kDisk &&
@@ -141,9 +142,8 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
     wanted.push_back(one.block);
     claimed.push_back(&one);
   }
-  // A direct disk read that times out keeps its pool slot until the disk responds. While any such
-  // read is pending, new reads use staging buffers, so that a hung disk cannot tie up the whole
-  // pool.
+  // On a hung disk, every direct read would tie up a DRAM slot. So read into staging buffers while
+  // any timed-out read still holds its slot.
   const bool direct = late_slots_.count() == 0;
   const auto prepare = [&, began = monotonic_now()](size_t i) -> std::optional<TierReader::Target> {
     Promotion& one = *claimed[i];
@@ -152,8 +152,8 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
       return TierReader::Target{};
     one.hold = std::make_shared<LateSlots::Hold>(late_slots_);
     TierReader::Target target{{}, one.hold};
-    // The read's length is rounded up to the disk's alignment. The extra bytes still fit, because
-    // the slot consists of whole pages.
+    // Round the read length up to the disk's alignment. This cannot overrun the slot, which
+    // consists of whole pages.
     for (const Extent& extent : one.slot.extents)
       target.pieces.emplace_back(segment_.data() + extent.offset, disk_aligned(extent.bytes));
     return target;
@@ -184,8 +184,8 @@ bool Promoter::land(Promotion& one, TierReader::Result result, std::span<const u
   return committed;
 }
 
-// Allocates a DRAM slot for a block on SSD. Waits only if the pool is still growing or the SSD has
-// a write backlog.
+// Allocates the DRAM slot into which a block will be loaded. If DRAM is full, it may wait for the
+// pool to grow or for SSD writes to finish.
 bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& limits,
                          Leases* leases) {
   while (true) {
@@ -201,8 +201,8 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
         (!overdue && (tier.behind() || tier.status().catch_ups != catch_ups))) {
       std::this_thread::sleep_for(kRoomPause);
     } else if (leases->entries.size() > promotion->held_before) {
-      // DRAM is full. A prompt's later blocks are useless without this one, so let one of them be
-      // evicted.
+      // DRAM is full. Release a later block of the same prompt, so that it can be evicted. That
+      // block would be useless without the one that we are loading.
       blocks_.table.release(leases->entries.back());
       leases->entries.pop_back();
     } else {

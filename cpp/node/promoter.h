@@ -4,7 +4,7 @@
 //   3. Verify the checksum, commit the block and lease it.
 //   4. Release the claim. Waiting calls then lease the block in DRAM.
 //
-// Threads: any. A call waits for the tier, and for other calls that promote the same blocks.
+// Threads: any. A call waits for its SSD reads, and for other threads that load the same blocks.
 #pragma once
 
 #include <unordered_set>
@@ -39,8 +39,8 @@ class Promoter {
   // An OnRead callback runs for each block loaded from the SSD, as soon as that block is in DRAM
   // and leased. The SSD keeps reading the remaining blocks meanwhile.
   using OnRead = std::function<void(size_t item, const Found&)>;
-  // Copies blocks from SSD to DRAM until space or time runs out. If the `run` flag is set, stops at
-  // the first block that the node does not have.
+  // Copies blocks from SSD to DRAM until space or time runs out. For a prefix lookup (`run` is
+  // true), it stops at the first missing block.
   Leases promote(KeySpan keys, const Namespace& space, bool run, const CallLimits& limits,
                  const OnRead& on_read = {});
 

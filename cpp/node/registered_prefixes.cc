@@ -6,10 +6,11 @@
 namespace kvstore {
 namespace {
 
-// A prompt is protected from eviction only until 1/32 of the pool has been written
-// (policy/grace.h). Long prompts are refreshed at least twice as often, so they stay protected.
+// A long prompt is marked as used again after writes fill 1/64 of the pool. This renews its
+// protection from eviction, which would end at 1/32 (policy/grace.h).
 constexpr uint64_t kStaleShare = 64;
-// Reads evict nothing, so used_bytes() gives them only 1/8 of the weight of writes.
+// In used_bytes(), reading 8 bytes counts the same as writing 1 byte. Writes matter more because
+// they cause evictions.
 constexpr uint64_t kUsesPerPut = 8;
 
 // Returns the limit on the total number of keys in registered prefixes. Each key takes 34 to 68
@@ -44,8 +45,8 @@ bool RegisteredPrefixes::is_stale(const RegisteredPrefix& chain, const Namespace
                             : pool_bytes_;
   const Nanos ttl =
       planned_.is_active(clock_.current()) ? timing.cluster.chain_stamp : timing.cluster.chain_ttl;
-  // Add jitter, so that the TP ranks refresh their access times in varying order. Otherwise the
-  // same rank's blocks would always be the oldest, and be evicted first.
+  // Randomize the threshold, so that the TP ranks do not always refresh their blocks in the same
+  // order. In a fixed order, LRU would always evict the same rank's blocks first.
   const uint64_t most = room / kStaleShare - mix(chain.batch) % (room / kStaleShare / 2 + 1);
   return chain.keys.size() < kLongChainBlocks || now - chain.stamped_at >= ttl ||
          used_bytes() - chain.used_bytes >= most;
@@ -84,7 +85,7 @@ bool RegisteredPrefixes::add(RegisteredPrefix& chain, const BlockName& name, siz
   return held;
 }
 
-// A key is recorded even if the node does not hold its block, since the put may be in progress.
+// Records the key even if its block is missing, because a client may still be writing that block.
 void RegisteredPrefixes::append(RegisteredPrefix& chain, const BlockKey& key, size_t depth,
                                 bool held) {
   chain.keys.push_back(key);

@@ -2,14 +2,14 @@
 // can then name all earlier blocks with one id, and need not resend their keys. In a cluster, each
 // node tracks only its own blocks.
 //
-// A long prompt is stored by several puts:
+// A client stores a long prompt in several puts:
 //   1. The first put registers its keys with begin(), add() and keep(). The prefix's id is the
 //      chain_id() of its last key.
 //   2. A later put passes that id to resume(), adds its new keys, and calls keep() again.
 //   3. If the node has forgotten the id, the client sends all the keys again.
 //
-// LRU must not evict the start of a prompt before its end, so all its blocks share one access time.
-// Updating that time in every block is slow, so most puts just give their new blocks the old time.
+// All blocks of a prompt share one access time, so that LRU cannot evict the start before the end.
+// Updating every block is slow, so the shared time is only refreshed occasionally.
 //
 // Threads: any. One call owns a prefix from resume() to keep(). The class reads no clock.
 // REQUIRES: callers hold none of the block table's locks.
@@ -24,7 +24,7 @@ namespace kvstore {
 struct RegisteredPrefix {
   std::vector<BlockKey> keys;
   std::vector<uint16_t> depths;
-  // Holds the BatchClock time at which all of the prefix's blocks were last refreshed.
+  // `batch` is the access time that all blocks of the prefix share. It comes from BatchClock.
   uint64_t batch = 0;
   Nanos stamped_at = 0;
   // Holds the value of used_bytes() when the prefix's access times were last refreshed.
@@ -32,8 +32,8 @@ struct RegisteredPrefix {
   // Counts how many of the prefix's blocks were on this node when last checked.
   size_t num_held = 0;
   bool hands_over = false;
-  // `has_lost` is true if the node has lost part of this prefix: either some blocks, or the list of
-  // its earlier keys. The client must then send all the keys again.
+  // True if the node has lost some blocks or keys of this prefix. The client must then resend all
+  // keys of the prefix.
   bool has_lost = false;
 };
 
@@ -59,8 +59,8 @@ class RegisteredPrefixes {
   static void append(RegisteredPrefix& chain, const BlockKey& key, size_t depth, bool held);
   void keep(const Namespace& space, RegisteredPrefix chain, Nanos now);
 
-  // Adds these blocks to the node's traffic count. After enough traffic, long prompts are marked as
-  // recently used again, so that LRU does not evict them.
+  // Records that `blocks` blocks were accessed. The amount of such traffic decides how often long
+  // prompts get a new access time.
   void note_touches(const Namespace& space, size_t blocks);
   void note_use(uint64_t bytes) { used_bytes_.fetch_add(bytes, std::memory_order_relaxed); }
 

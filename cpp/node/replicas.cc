@@ -113,8 +113,8 @@ bool Replicas::refuses(const BlockKey& key, Nanos now) const {
 }
 
 std::optional<Pool::Taken> Replicas::reserve(const wire::CopiedBlock& block, Nanos now) {
-  // An incoming replica must not destroy newer blocks. It may evict them only if they can move to
-  // an SSD.
+  // Without an SSD, an evicted block is lost. In that case, an incoming replica may evict only
+  // blocks that are older than itself.
   const Stamp stamp = make_stamp(BatchClock::at(now, block.age), block.depth);
   auto taken = evictor_.take_slot(block.length, {tier_index_.status().online ? kNoStamp : stamp});
   if (taken) num_reserved_.fetch_add(1);
@@ -136,8 +136,8 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, N
   quotas_.bind(*space, block.label);
   if (block.version > space->version.load()) table_.clear(*space, block.version);
   const Stamp stamp = make_stamp(BatchClock::at(asked_at, block.age), block.depth);
-  // If the block was removed and stored again, compute when it was stored. Count back from the time
-  // of our request, so that network delay cannot make the block look newer.
+  // `put_at` proves that a block was stored again after its removal. It is based on the time when
+  // we asked for the copy, so network delay cannot make the block look newer.
   const uint64_t put_at = block.put_again > 0 ? BatchClock::at(asked_at, block.put_again) : 0;
   const Status status = table_.commit(
       {block.key, space, block.version, slot, block.length, stamp, block.parts, block.text,

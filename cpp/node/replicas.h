@@ -1,5 +1,5 @@
-// Replicas implements both ends of a block copy between nodes. The source offers blocks and leases
-// them for sending; the destination reserves slots and commits the copies.
+// This class implements both ends of a block copy between nodes. The source node leases the blocks
+// and sends them. The destination node reserves slots and commits the copies.
 // Threads: any. The class reads no clock; callers pass `now`.
 #pragma once
 
@@ -31,9 +31,8 @@ class Replicas {
   enum class Scope : uint8_t { kReplicated, kMemory, kAll };
   // Returns the blocks that other nodes could copy, the most recently used first.
   std::vector<wire::ReplicaCandidate> candidates(Scope scope, Nanos now) const;
-  // Appends the blocks with this key, from any namespace, to `*lent` for sending to another node.
-  // The SSD is searched only if DRAM has no such block. Access times do not change. The caller must
-  // call end_loan() for each block.
+  // Prepares to send a key's blocks to another node. It appends the matching blocks of all
+  // namespaces to `*lent`, without marking them as used. Call end_loan() for each block afterwards.
   void lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent);
   void end_loan(const LentBlock& lent);
   uint64_t num_lent() const { return num_lent_.load(); }
@@ -41,15 +40,15 @@ class Replicas {
   // ---- orders from the master, whose keys carry no namespace
   // Updates the access times of blocks whose replicas were accessed on other nodes.
   void refresh(std::span<const wire::UsedBlock> used, Nanos now);
-  // Removes the blocks that this draining node has copied to other nodes. A block with a persistent
-  // pin stays here, because its copy might not be pinned.
+  // Removes blocks that a drain has copied to other nodes. It skips blocks with a persistent pin,
+  // because their copies might not be pinned.
   void remove_moved(std::span<const BlockKey> keys);
 
   // ---- the destination
   // Returns whether any namespace has a block with this key in DRAM.
   bool holds_in_memory(const BlockKey& key) const;
-  // Returns true if the node's list of deleted keys has recently overflowed. The node must then
-  // refuse the replica, which might bring back a deleted block.
+  // Returns true if accepting a replica could bring back a deleted block. This is the case for a
+  // while after the node's list of deleted keys overflows.
   bool refuses(const BlockKey& key, Nanos now) const;
   // Allocates a slot for an incoming replica, and evicts other blocks if necessary.
   std::optional<Pool::Taken> reserve(const wire::CopiedBlock& block, Nanos now);

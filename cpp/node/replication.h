@@ -17,8 +17,8 @@ namespace kvstore {
 
 class ReplicationState {
  public:
-  // Remote reads are counted per time window. A block is hot if one host reads it kHotReads times,
-  // or if the total reaches kBusyReads.
+  // A block is hot if one remote host reads it kHotReads times within a time window. It is also hot
+  // if all remote hosts together read it kBusyReads times.
   static constexpr uint32_t kHotReads = 4, kBusyReads = 16;
 
   // Marks the node as a cluster member and sets its copy rate limit, where zero means unlimited.
@@ -56,8 +56,8 @@ class ReplicationState {
   void begin_drain(Replicas::Scope scope);
   void cancel_drain();
   void note_drain(uint32_t number, const wire::DrainProgress& progress);
-  // While this node drains, the master scans for blocks that have reached other nodes. This method
-  // collects the results, and keeps only those of the latest scan.
+  // Records which blocks of this draining node have reached other nodes. The master finds these
+  // blocks by repeated scans, and each scan replaces the previous list.
   void note_moved(uint64_t scan, std::span<const BlockKey> keys);
   // Returns and clears the list of blocks that this draining node has moved to other nodes. The
   // list is filled only when an operator asked for the drain.
@@ -65,8 +65,7 @@ class ReplicationState {
 
   // ---- a dry run of a drain
   struct DryRun {
-    // A dry run predicts the result of draining this node. `number` is the id of the current dry
-    // run, or zero if there is none.
+    // `number` identifies the current dry run of a drain. Zero means that there is none.
     uint32_t number = 0;
     wire::DrainStage stage = wire::DrainStage::kNone;
     wire::DryRun result{};

@@ -22,7 +22,7 @@ inline constexpr size_t kMastersMax = 7;
 
 class ReportRounds {
  public:
-  // The state is kAnswers if at least one master responds, and kAway if none does.
+  // `kAnswers` means that at least one master is responding. `kAway` means that none is.
   enum class State : uint8_t { kNoMaster, kAway, kAnswers };
   State state() const { return state_.load(); }
   void set_in_cluster(bool in_cluster) {
@@ -40,12 +40,12 @@ class ReportRounds {
   uint64_t usage_requests() const { return usage_requests_.load(); }
   // Returns true once all responsive masters (at least one) have acknowledged the given report.
   bool done(uint64_t round) const;
-  // Marks each master that has not acknowledged report number `round` as unresponsive. Puts do not
-  // wait for such a master until it replies again. Returns whether any responsive master is left.
+  // Stops waiting for the masters that have not acknowledged the given report. Later puts ignore
+  // those masters until they reply again. Returns whether any master is still responding.
   bool give_up(uint64_t round);
 
-  // Returns how long a put waits for the masters to acknowledge its blocks. The timeout allows for
-  // two round trips, since an earlier report may have to finish first.
+  // Returns how long a put may wait for its blocks to be reported to the masters. This allows for
+  // two round trips, because the previous report may still be in flight.
   Nanos put_wait() const;
 
   uint64_t begin(size_t master);
@@ -54,8 +54,8 @@ class ReportRounds {
   // may be waiting for that acknowledgement.
   bool end(size_t master, uint64_t round);
   void lose(size_t master);
-  // Blocks a reporter thread until there is a new report to send to its master, wake() is called,
-  // or the deadline passes.
+  // Waits until there is a new report to send to this master. It returns early on wake() or at the
+  // deadline.
   void wait(size_t master, Nanos until);
   void wake();
 

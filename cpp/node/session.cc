@@ -20,8 +20,8 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   batch->deadline = now + limits_.grant;
   batch->chain = request.chain;
   const uint64_t number = batch->put_at = blocks_.clock.next(now);
-  // LRU must not evict the start of a prompt first, so mark the earlier blocks as recently used.
-  // Long prompts use a faster method (registered_prefixes.h).
+  // Mark the prompt's earlier blocks as recently used, so that LRU does not evict them before the
+  // new blocks. For long prompts, see registered_prefixes.h.
   std::optional<RegisteredPrefix> registered;
   const size_t left_out = request.has_long_prefix() ? request.skip - 1 : 0;
   const KeySpan keys = request.keys.subspan(left_out), prefix = keys.first(request.skip - left_out);
@@ -62,7 +62,7 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   return batch;
 }
 
-// Returns false if the put is a duplicate or was already aborted. An abort can arrive first:
+// Returns false if the put is a duplicate or was already aborted. An abort can overtake its put:
 //   1. A client sends a reserve request, times out, and aborts on another connection.
 //   2. The abort arrives, and close() records the attempt id in given_up_.
 //   3. The reserve request arrives and is refused here, so no slots leak.
@@ -128,8 +128,8 @@ RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
   return chain;
 }
 
-// A long prompt's keys arrive in several messages. If the node has forgotten the earlier messages,
-// it replies `known = false` until the client starts over.
+// Handles one of the messages that carry a long prompt's keys. If the node has lost the earlier
+// keys, it replies `known = false`, and the client must resend them.
 wire::Chained Session::register_prefix(const wire::Chain& message, Nanos now) {
   auto chain = blocks_.chains.resume(space_, message.after, hands_over.load(), now);
   wire::Chained answer{chain ? !chain->has_lost : message.after == 0};
@@ -192,10 +192,11 @@ void Session::give_up(GrantBatch& batch) {
 
 bool Session::reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwritten) {
   if (stuck_bytes(now) > limits_.stuck_bytes_max) return false;
-  const std::lock_guard lock(mutex_);  // Other threads can now reach the batch via grants_.
+  // Take the lock, because other threads can already see this put in grants_.
+  const std::lock_guard lock(mutex_);
   if (batch.given_up || !grants_.contains(batch.id.high)) return false;
-  // A put may evict only blocks older than its own timestamp. Take a new timestamp, so that the
-  // retry has more blocks to choose from.
+  // A put may evict only blocks that are older than the put itself. Give the put a new timestamp,
+  // so that it can evict more blocks.
   const uint64_t number = batch.put_at = blocks_.clock.next(now);
   if (!batch.skipped.empty())
     batch.parent_held = touch_prefix(batch.skipped, batch.skipped_depth, number);
@@ -244,7 +245,7 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
   }
   for (size_t i = 0; i < batch->items.size(); ++i) {
     if (results[i] == Status::kExists && batch->version != space_.version.load()) {
-      // The put skipped this block as already stored, but its namespace has since been invalidated.
+      // This block already existed when the put began, but the namespace was cleared since then.
       results[i] = Status::kStale;
     }
     GrantBatch::Item& item = batch->items[i];
@@ -338,7 +339,7 @@ bool Session::may_have_missed_upserts(Nanos now) const {
 std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size_t skip, bool run,
                                             Nanos now, bool begin_read, bool defers) {
   auto batch = std::make_shared<LeaseBatch>();
-  // If `begin_read` is set, mark the leases as being read, so that they cannot expire.
+  // A lease cannot expire while `reading` is nonzero.
   batch->reading = begin_read ? 1 : 0;
   batch->needs_pages = run && maps_pool;
   const uint64_t number = blocks_.clock.next(now);
@@ -355,13 +356,14 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
       batch->items.pop_back();
       return false;
     } else if (defers && !unsure && blocks_.table.tier_of(name) != TierKind::kNone) {
-      // The block is still on SSD. Tell the client to ask again, and do not count a miss.
+      // The block has not been loaded from the SSD yet. This is not a miss, so tell the client to
+      // ask again.
       batch->deferred.push_back(static_cast<uint32_t>(i));
     }
     return true;
   });
-  // Prefix lookups (`run`) are counted elsewhere: in match() for a standalone node, and in
-  // server/requests.cc for a cluster node.
+  // Do not count prefix lookups here. They are counted by match() on a standalone node, and by
+  // server/requests.cc in a cluster.
   if (!run) {
     blocks_.table.counters().requested.fetch_add(keys.size() - skip - batch->deferred.size(),
                                                  std::memory_order_relaxed);
@@ -406,8 +408,8 @@ void Session::end_leases(LeaseBatch& batch, bool revoked) {
   batch.revoked = revoked;
   if (batch.kind == LeaseKind::kView) limits_.view_bytes.fetch_sub(batch.bytes);
   if (batch.needs_pages && limits_.num_needs != nullptr) limits_.num_needs->fetch_sub(1);
-  // A client may still be reading a revoked zero-copy view. Keep its reference to the pool, so that
-  // the memory stays allocated even if the node dies.
+  // A zero-copy view holds a reference that keeps the pool's memory allocated. If the view was
+  // revoked, keep that reference, because the client may still be reading.
   if (batch.kind == LeaseKind::kView && !revoked && limits_.num_needs != nullptr)
     limits_.num_needs->fetch_sub(1);
   for (const auto& item : batch.items) {
@@ -422,7 +424,7 @@ bool Session::make_view(LeaseBatch& batch, bool guess) {
   if (batch.ended) return false;
   if (batch.kind == LeaseKind::kView) return true;
   const uint64_t before = limits_.view_bytes.fetch_add(batch.bytes);
-  // Speculative requests (`guess`) may use only half of the memory allowed for zero-copy views.
+  // Zero-copy views have a memory limit. A speculative request may use only half of that limit.
   if (before + batch.bytes > limits_.view_bytes_max / (guess ? 2 : 1)) {
     limits_.view_bytes.fetch_sub(batch.bytes);
     return false;
@@ -436,8 +438,7 @@ bool Session::make_view(LeaseBatch& batch, bool guess) {
 Id Session::ticket(LeaseBatch& batch, const Id& name) {
   const std::lock_guard lock(mutex_);
   if (batch.ticket == Id{}) batch.ticket = name;
-  // Make the id odd, because even ids are for leases that span several nodes
-  // (client/cluster_reader.cc).
+  // Use an odd id. Even ids are reserved for leases on several nodes (client/cluster_reader.cc).
   if (batch.ticket == Id{}) batch.ticket = {limits_.random(), limits_.random() | 1};
   return batch.ticket;
 }
@@ -454,7 +455,7 @@ std::shared_ptr<LeaseBatch> Session::find_ticket(const Id& ticket) {
 }
 
 std::shared_ptr<LeaseBatch> Session::adopt(Session& issuer, LeaseBatch& source, Nanos now) {
-  // Stop the other session from releasing the blocks while we take our own leases on them.
+  // Stop `issuer` from releasing its blocks until we have leased them ourselves.
   if (!issuer.begin_read(source)) return nullptr;
   auto batch = std::make_shared<LeaseBatch>();
   batch->items = source.items;
@@ -506,7 +507,7 @@ void Session::forget_pins(const BlockKey& key) {
   timed_keys_.erase(key);
 }
 
-// Unpinning a removed block must not release another client's pin. For example:
+// An outdated unpin must not release another client's pin. For example:
 //   1. Session A pins a block, and session B removes the block.
 //   2. B stores the same key again, and pins it with `keep=True`.
 //   3. A unpins the key. This only discards A's outdated pin, and B's pin stays.
@@ -555,8 +556,9 @@ uint64_t Session::stuck_bytes(Nanos now) const {
   return bytes;
 }
 
-// Revokes the session's leases, including zero-copy views if `views` is set. A lease that is being
-// read ends when its last read does. REQUIRES: mutex_ is held.
+// Revokes the session's leases, but lets running reads finish first. Zero-copy views are revoked
+// only if `views` is true.
+// REQUIRES: mutex_ is held.
 void Session::revoke_leases(bool views) {
   std::vector<std::shared_ptr<LeaseBatch>> ending;
   for (const auto& [id, batch] : leases_) {

@@ -1,11 +1,11 @@
 // A Session holds one client's state at a node: its *grants* (slots reserved for writing), its
 // *leases* (blocks held for reading) and its pins.
 //
-// Each put and each lookup has a random id, so a late commit or abort cannot affect another put. A
-// put keeps its slots until it commits or aborts, even after a timeout.
+// A put keeps its slots until it commits or aborts, even after a timeout. Each put has a random id,
+// so a delayed commit or abort cannot affect a different put.
 //
-// A lease covers one stored copy of a block, not its key. The node may revoke an expired lease, but
-// never during a read. Leases for zero-copy views never expire.
+// A lease protects a block's data, even if its key is removed. The node may revoke an expired
+// lease, but never during a read. Leases for zero-copy views never expire.
 //
 // Threads: any. Take the session's mutex before any lock of the block table. The class reads no
 // clock.
@@ -40,17 +40,18 @@ struct SessionLimits {
   // `num_needs` points to a reference count in shared memory. It is nonzero while clients read
   // blocks directly from the pool. The pool's memory then stays allocated, even if the node dies.
   std::atomic<uint32_t>* num_needs = nullptr;
-  // True while the node shuts down for a warm restart. The slots of shared-memory clients then stay
-  // allocated, because those clients may still access them.
+  // True while the node shuts down for a warm restart. Local clients may still be using their slots
+  // in shared memory, so those slots must not be freed.
   std::atomic<bool> keeping_pool{false};
-  // The node's cluster membership expires at this time (member/membership_lease.h). After that, the
-  // node may miss overwrites, so its blocks may be stale.
+  // The node's cluster membership expires at this time (member/membership_lease.h). An expired node
+  // may hold stale blocks, because it may not be told when a key is overwritten.
   std::atomic<Nanos> listed_until{kNever};
 };
 
 class Session {
  public:
-  // The session's blocks are checksummed in parts of `part_bytes`; the last part may be shorter.
+  // `part_bytes` is the number of bytes that one checksum covers. A larger block has several
+  // checksums.
   Session(Blocks& blocks, Namespace& space, SessionLimits& limits,
           uint64_t part_bytes = kOpaquePartBytes, PartSizeId part_size = 0)
       : blocks_(blocks),
@@ -74,36 +75,38 @@ class Session {
   wire::Chained register_prefix(const wire::Chain& message, Nanos now);
   // Returns the put with this attempt id, or null if it is unknown or is being ended.
   std::shared_ptr<GrantBatch> grants(const Id& attempt) const;
-  // Retries the blocks that got no slot, and returns whether any got one now. If `unwritten` is
-  // set, eviction may discard blocks rather than wait for a busy SSD.
+  // Tries again to reserve the slots that a put still lacks, and returns whether it made progress.
+  // If `unwritten` is true, evicted blocks may be dropped when the SSD is too busy to take them.
   bool reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwritten = false);
-  // Finishes a put: makes its first `end` blocks visible to readers, and frees the other slots.
-  // Returns one status per block. Returns nullopt if the put is unknown or still being written.
+  // Finishes a put, and returns one status per block. The blocks before index `end` become visible
+  // to readers, and the rest are discarded. Returns nullopt if the put is unknown or still being
+  // written.
   std::optional<std::vector<Status>> commit(const Id& id, size_t end, Status otherwise);
-  // Cancels a put and frees its slots. Like commit(), it must not modify GrantBatch::statuses,
-  // which another request may still be reading.
+  // Cancels a put and frees its slots. Another request may still be reading GrantBatch::statuses,
+  // so neither abort() nor commit() may modify that field.
   bool abort(const Id& id);
   // Call this before writing into a put's slots. If it returns true, the slots stay reserved until
   // end_write(), even if the put is aborted meanwhile. The put cannot be committed during the
   // write.
   bool begin_write(GrantBatch& batch);
-  // Ends a write. Returns true if this was the last write of an aborted put, whose slots are now
-  // free.
+  // Ends a write. If the put was aborted meanwhile, its last write frees the slots and returns
+  // true.
   bool end_write(GrantBatch& batch);
-  // Closes a put to new writes and returns it, or null if the id is unknown. If a write is still
-  // running, `*written` is false and the put will be aborted.
+  // Stops a put from accepting new writes. Returns the put, or null if it is unknown. If a write is
+  // still running, this sets `*written` to false, and the put will be aborted.
   std::shared_ptr<GrantBatch> close(const Id& attempt, bool* written);
 
   // ---- get: lookup → read → release
-  // Leases the requested blocks that are in DRAM. If the `run` flag is set, stops at the first
-  // miss.
+  // Leases the requested blocks that are in DRAM. For a prefix lookup (`run` is true), it stops at
+  // the first miss.
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip, bool run,
                                      Nanos now, bool begin_read = false, bool defers = false);
   // Returns the leases with this id, or null if they were released or revoked.
   std::shared_ptr<LeaseBatch> leases(uint64_t id) const;
   // After begin_read() returns true, the leased blocks stay in place until end_read().
   bool begin_read(LeaseBatch& batch);
-  // Ends a read. Returns true if this completes a release() that was waiting for the read.
+  // Ends a read. If release() was called meanwhile, the last read releases the leases and returns
+  // true.
   bool end_read(LeaseBatch& batch);
   Released release(LeaseBatch& batch);
   // Lets the client use the leased blocks in place, as zero-copy views. The leases then never
@@ -119,8 +122,8 @@ class Session {
 
   // ---- pins, which end with the session unless they are persistent or have a deadline
   bool pin(const BlockKey& key, bool keep);
-  // Sets the client id that owns this session's timed pins (wire::Apply::owner). Any session with
-  // the same id can release them.
+  // Sets the client's id (wire::Apply::owner). Sessions with the same id can release each other's
+  // timed pins.
   void set_pin_owner(uint64_t owner) { pin_owner_.store(owner ^ space_.seed); }
   bool pin_until(const BlockKey& key, Nanos deadline, bool soft);
   // Releases one of this session's pins on the block. If the session has none and `or_kept` is set,
@@ -133,8 +136,8 @@ class Session {
   // Revokes the expired leases that no read is using, and returns the number of keys they covered.
   size_t revoke_overdue(Nanos now);
   uint64_t stuck_bytes(Nanos now) const;
-  // Aborts the session's puts, and releases its leases and pins. Zero-copy views stay, as do
-  // persistent pins and pins with a deadline.
+  // Aborts the session's puts, and releases its ordinary leases and pins. It does not release
+  // zero-copy views, persistent pins or timed pins.
   void end();
   // Releases all leases except zero-copy views. Call this when the client is unreachable.
   void end_copying();
@@ -152,8 +155,8 @@ class Session {
   // `maps_pool` is true if the client has mapped the node's shared memory. Set it before the
   // session is used.
   bool maps_pool = false;
-  // Identifies the file lock that the client holds while it maps the pool. A restarted node checks
-  // the lock to see if the client is still there (manifest.h). Set this before using the session.
+  // A client holds this file lock while it has the pool mapped. After a node restart, the lock
+  // shows whether the client is still alive (manifest.h). Set it before using the session.
   uint64_t mapping_lock = 0;
   // Returns every slot that the session has reserved or leased, with its length.
   std::vector<std::pair<SlotId, uint64_t>> slots() const;
@@ -171,7 +174,7 @@ class Session {
     uint32_t count = 0;
   };
   static constexpr size_t kGivenUpMax = 256;
-  // A session scans for pins on removed blocks only when it has at least this many pins.
+  // Once a session has this many pins, it starts discarding the pins whose blocks no longer exist.
   static constexpr size_t kPinsKept = 1024;
   std::shared_ptr<GrantBatch> find_grants(const Id& attempt) const;
   bool touch_prefix(KeySpan prefix, size_t first_depth, uint64_t number);
@@ -209,8 +212,8 @@ class Session {
   // `num_asked_` is the total number of keys in `leases_`. An empty lookup counts as one key.
   uint64_t num_asked_ = 0;
   std::unordered_map<BlockKey, Pins, HashKey> pins_;
-  // Lists the keys that this session pinned with a deadline. Expired pins stay listed, so that a
-  // late unpin does not release another client's pin by mistake.
+  // Lists the keys on which this session has set a timed pin. A key stays listed after its pin
+  // expires. Otherwise, unpinning that key could release another client's pin.
   std::unordered_set<BlockKey, HashKey> timed_keys_;
   size_t pins_max_ = kPinsKept;
   // True once the session has ended. Requests that are still running must then release their slots.

@@ -5,14 +5,14 @@ namespace {
 
 // The tier's background thread wakes at least this often.
 constexpr Nanos kUpkeep = 1'000 * kMillisecond;
-// save() waits at least this long for its last writes, even past its deadline.
+// At shutdown, pending SSD writes get at least this long to finish.
 constexpr Nanos kFinishTimeout = 1'000 * kMillisecond;
 constexpr Nanos kPackTimeout = 2'000 * kMillisecond;
-// A get may take this long. Blocks that were accessed more recently may still be in use, so they
-// are not evicted to enforce a quota.
+// Quota enforcement does not evict a block for this long after an access, because a slow get may
+// still be reading the block.
 constexpr Nanos kLongGet = 5'000 * kMillisecond;
-// The SSD's journal records which tenant owns each namespace. The key of such an entry is this
-// character followed by the namespace's hash.
+// Journal keys that start with this character record which tenant owns a namespace. The rest of the
+// key is the namespace's hash.
 constexpr char kLabelKey = 't';
 
 TierRef to_tier(DiskRef ref) {
@@ -54,8 +54,8 @@ bool SsdTier::admits(uint64_t fingerprint, bool reused) {
   return disks_->on() && disks_->admits(fingerprint, reused);
 }
 
-// Reserves SSD space for a block. Each tenant with a quota writes to its own disk regions. Evicting
-// that tenant's oldest blocks then frees contiguous space.
+// Reserves SSD space for a block. A tenant with a quota gets separate areas of the disk, so that
+// evicting its blocks frees contiguous space.
 Tier::Room SsdTier::reserve(uint64_t length, const Namespace& space, bool caller_waits) {
   const Tenant* const tenant = space.tenant.load();
   bool later = false;
@@ -107,7 +107,7 @@ void SsdTier::read(std::span<const TierBlock> blocks, const TierReader& reader) 
   std::vector<DiskFound> wanted(blocks.size());
   for (size_t i = 0; i < blocks.size(); ++i) {
     wanted[i] = {to_disk(blocks[i].ref), blocks[i].offset, {}};
-    // Copy only the block's length, because the disk read needs none of its other metadata.
+    // The length is the only field of `record` that a disk read needs.
     wanted[i].record.length = blocks[i].record.length;
   }
   disks_->read(wanted, reader);
@@ -275,13 +275,12 @@ void SsdTier::restore_pins() {
 }
 
 uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
-  // Finish restoring the previous run's pins first. That step erases pins from the journal, so it
-  // must not run after we save new ones.
+  // restore_pins() erases pins from the journal. Run it now, so that it cannot later erase the pins
+  // that we are about to save.
   restore_pins();
-  // The code below assumes that the SSD evicts its oldest blocks first, so switch it to LRU.
+  // Switch the SSD to LRU eviction. The code below relies on the oldest blocks being evicted first.
   disks_->end_plans();
-  // Pinned blocks get the current time as their access time, so that the SSD does not evict them to
-  // make room for the other blocks being saved.
+  // Blocks with a persistent pin are treated as the newest, so that the SSD evicts them last.
   const Stamp now = make_stamp(blocks.clock.next(monotonic_now()), 0);
   // Each tuple holds a block's last-access time, its entry, and the bytes that it needs on disk.
   std::vector<std::tuple<Stamp, EntryRef, uint64_t>> by_age;
@@ -291,8 +290,8 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
       if (entry.has(Entry::kKept)) blocks.order.touch(stripe, id, now, false);
       const Stamp stamp = blocks.order.stamp_of(stripe, id);
       const Namespace& space = blocks.namespaces.at(entry.name_space());
-      // If the block is already on the SSD, refresh its access time there, so that saving older
-      // blocks does not evict it.
+      // The SSD may already have a copy of this block. Update that copy's access time, so that it
+      // is not evicted in favour of older blocks.
       blocks.tier_index.touch(stripe, blocks.stripes.name(entry.key, space), stamp,
                               stripe->replicas[id]);
       const uint64_t length = std::max(kDiskAlign, disk_aligned(stripe->header(id).length));
@@ -301,8 +300,8 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
     });
   });
   std::ranges::sort(by_age, std::greater());
-  // Blocks are saved newest first. Stop at the SSD's capacity, because further writes would
-  // overwrite those newest blocks.
+  // Save the newest blocks first, and stop when they fill the SSD. Further writes would overwrite
+  // what we have just saved.
   uint64_t room = disks_->bytes_to_save();
   for (const auto& [stamp, ref, bytes] : by_age) {
     if (bytes > room || monotonic_now() >= deadline) break;

@@ -27,8 +27,9 @@ class SsdTier final : public Tier {
   // Finishes the restore. Blocks that were pinned at shutdown are loaded into DRAM and pinned again
   // once their disk is online.
   void end_restore(Blocks& blocks, Promoter& promoter);
-  // Saves DRAM blocks to the SSD at shutdown, newest first. A warm restart (`pool_is_kept`) saves
-  // only blocks with a persistent pin. Returns the number of pinned blocks that will be lost.
+  // Saves blocks from DRAM to the SSD at shutdown, and returns how many pinned blocks will be lost.
+  // In a warm restart (`pool_is_kept`), DRAM survives, so only blocks with a persistent pin are
+  // saved.
   uint64_t save(Blocks& blocks, bool pool_is_kept, Nanos deadline);
 
   void start(TierIndex& index, Callback wake_evictor, Callback room_freed) override;
@@ -77,9 +78,11 @@ class SsdTier final : public Tier {
   // `labels_` holds each namespace's tenant and model name, as read from the journals at startup.
   // end_restore() applies and clears them.
   JournalTable labels_;
-  std::mutex pins_mutex_;      // Guards pins_, blocks_ and promoter_.
-  std::vector<TierRef> pins_;  // Lists the blocks whose persistent pins are not restored yet.
-  Blocks* blocks_ = nullptr;   // The pointer is null until end_restore().
+  std::mutex pins_mutex_;  // Guards pins_, blocks_ and promoter_.
+  // Lists the blocks that were pinned at the last shutdown and still need to be pinned again.
+  std::vector<TierRef> pins_;
+  // These two pointers are null until end_restore() runs.
+  Blocks* blocks_ = nullptr;
   Promoter* promoter_ = nullptr;
   enum class Start : uint8_t { kHeldBack, kReleased, kServing };
   std::atomic<Start> start_{Start::kServing};

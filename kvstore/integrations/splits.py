@@ -28,17 +28,16 @@ from kvstore import KVGroup, Span
 from kvstore.errors import InvalidArgument
 from kvstore.paged.groups import GroupKeys
 
-# The number of pipeline layouts is limited, because each costs extra connections and lookups.
+# Each pipeline-parallel layout needs its own connections and lookups, so allow only a few layouts.
 SPLITS_MAX: Final = 4
 _OPTION: Final = '"pipeline_splits"'
 
 
 @dataclass(frozen=True, slots=True)
 class HeldGroup:
-    """A group of layers in one pipeline stage, whose KV is stored together.
+    """A group of layers that are in the same pipeline stage and store their KV together.
 
-    `table` says which of the engine's page tables the layers use. `layers` lists their names, in
-    the order in which a block stores them.
+    `table` is the index of the group's page table. `layers` holds the layer names in storage order.
     """
 
     table: int
@@ -47,18 +46,18 @@ class HeldGroup:
 
     @property
     def family(self) -> tuple[int, KVGroup]:
-        """Returns (page table index, KV format of one layer).
+        """Returns the kind of layer in this group, as (page table index, KV format of one layer).
 
-        This pair identifies a kind of layer, and is the same in every pipeline-parallel layout.
+        The result does not depend on how the layers are divided among pipeline stages.
         """
         return self.table, _resized(self.group, len(self.layers), 1, "")
 
 
 @dataclass(frozen=True, slots=True)
 class SplitLoad:
-    """Describes a load of blocks that were saved with another pipeline-parallel layout.
+    """Describes blocks to load that were saved with a different pipeline-parallel layout.
 
-    `split` is that layout's index. The numbering leaves out this engine's own layout.
+    `split` is an index into the list of other layouts.
     """
 
     split: int
@@ -118,10 +117,10 @@ def _even_split(num_layers: int, stages: int) -> tuple[int, ...]:
 
 
 def groups_of_split(own: Sequence[HeldGroup], split: Sequence[int]) -> list[HeldGroup]:
-    """Regroups the layers for a pipeline that has `split[i]` layers in stage i.
+    """Returns the layer groups that an engine with another pipeline layout would have.
 
-    `own` must hold the groups from all stages of this engine.
-    Raises InvalidArgument if a layer's number cannot be read from its name.
+    `split` gives the number of layers in each of that engine's stages. `own` lists all groups of
+    this engine. Raises InvalidArgument if a layer's number cannot be read from its name.
     """
     families: dict[tuple[int, KVGroup], list[str]] = {}
     for held in sorted(own, key=lambda held: held.table):
@@ -203,7 +202,8 @@ class PendingSplitMatch:
     splits: Splits
     keys: Sequence[kvstore.Keys]
     pending: Sequence[kvstore.PendingMatch]
-    counts: bool  # If true, the next `wait` records the lookup in the hit statistics.
+    # True if this lookup still has to be recorded in the hit statistics.
+    counts: bool
 
     def done(self) -> bool:
         """Returns whether `wait` would return immediately."""
@@ -238,9 +238,9 @@ class SplitMatch(kvstore.GroupMatch):
         return [group for group, of in enumerate(self._families[split]) if of == family]
 
     def _source_of(self, family: int) -> npt.NDArray[np.intp]:
-        """Returns, for each block, the first pipeline-parallel layout that has it, or -1.
+        """Chooses the pipeline-parallel layout to load each block from, for one kind of layer.
 
-        Only the layers in `family` are considered.
+        Returns one layout index per block, or -1 for a missing block.
         """
         held = np.array(
             [
@@ -253,7 +253,7 @@ class SplitMatch(kvstore.GroupMatch):
     def spans(
         self, tokens: int, tables: Sequence[Sequence[int]], *, computed: int = 0
     ) -> list[Span]:
-        """Returns the ranges of blocks to load from this engine's own pipeline-parallel layout.
+        """Returns the matched blocks that were saved with this engine's pipeline-parallel layout.
 
         `other_loads` returns the rest of the hit.
         """
@@ -262,7 +262,7 @@ class SplitMatch(kvstore.GroupMatch):
     def other_loads(
         self, tokens: int, tables: Sequence[Sequence[int]], *, computed: int = 0
     ) -> list[SplitLoad]:
-        """Returns the loads for blocks that were saved with other pipeline-parallel layouts.
+        """Returns the matched blocks that were saved with other pipeline-parallel layouts.
 
         `tables` has one page table for each of this engine's KV groups.
         """
@@ -278,7 +278,7 @@ class SplitMatch(kvstore.GroupMatch):
 
         `needed` lists all block ranges of the hit.
         """
-        # Several pipeline stages may list the same range of blocks. The dict drops the duplicates.
+        # Remove duplicates, because several pipeline stages may list the same range of blocks.
         for family, span in {self._families[0][span.group]: span for span in needed}.items():
             served = self._sources[family][span.first : span.end] == split
             edges = np.flatnonzero(np.diff(served, prepend=False, append=False))

@@ -35,7 +35,8 @@ from kvstore.integrations.weights import model_name
 _log = logging.getLogger("kvstore.transformers")
 _SAMPLES: Final = 256  # The fingerprint samples about this many values of each weight tensor.
 _VOLATILE: Final = ("transformers_version", "_name_or_path", "use_cache", "architectures")
-_ROUNDING: Final = 0.05  # Two runs of the same GPU kernel differ by less than this fraction.
+# KV tensors count as equal if they differ by at most 5%, which allows for rounding on the GPU.
+_ROUNDING: Final = 0.05
 _KEEP_POSITIONS: Final = ("glm_image",)
 # These inputs are accepted only if they are all zeros, as they are for plain text.
 _TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")
@@ -119,10 +120,10 @@ class PrefixCache:
             )
         # The weights may have been trained or replaced since the last call.
         salt = hashlib.sha256(_fingerprint(self._model) + salt).digest()
-        # GPT-2 computes different KV when it gets token types, so such calls need their own keys.
+        # Passing `token_type_ids` changes GPT-2's KV, so use different keys in that case.
         if arguments.get("token_type_ids") is not None:
             salt += b"token_type_ids"
-        # kvstore 0.2.0 saved wrong KV for models like Qwen-VL. Change the keys to avoid loading it.
+        # Use new keys for models like Qwen-VL, because kvstore 0.2.0 saved wrong KV for them.
         if _forget_offsets(self._model):
             salt += b"rope_deltas"
         prompt = input_ids[0].tolist()
@@ -161,7 +162,7 @@ class PrefixCache:
 
     def _load(self, keys: kvstore.Keys) -> tuple[Any, bool]:
         """Returns a cache that holds the stored prefix, and whether the store was reachable."""
-        # Pass no config, so that DynamicCache keeps all tokens even in sliding-window layers.
+        # If DynamicCache had the model's config, it would drop tokens outside a sliding window.
         past = DynamicCache()
         try:
             match = self.store.match_prefix(keys)
@@ -270,8 +271,8 @@ def _forget_offsets(model: Any) -> bool:
 def _keeps_state(model: Any) -> bool:
     """Returns whether the model keeps state outside its KV cache.
 
-    The test interrupts one sequence to run an unrelated one, and checks whether the first
-    sequence's KV changes.
+    It computes the same sequence twice, once with an unrelated sequence run halfway through. If the
+    two results differ, the model keeps such state.
     """
 
     def compute(tokens: range, past: Any) -> Any:
@@ -334,10 +335,9 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
 
 
 def _is_plain_text(name: str, value: Any) -> bool:
-    """Returns whether an argument of `generate` is consistent with plain, unpadded text.
+    """Returns False if an argument of `generate` adds something other than plain text.
 
-    For example, image tensors and custom positions give False. Lists are searched too, because some
-    processors pass images in lists.
+    Examples are padding, custom positions, and images or lists of images.
     """
     if name.endswith("_token_id"):
         return True

@@ -40,7 +40,7 @@ from kvstore.types import Status
 
 _log = logging.getLogger("kvstore.sglang")
 # SGLang and kvstore share one config dict. These options are SGLang's, so the backend skips them.
-# Some of the listed options appear only when a decode server offloads KV.
+# SGLang passes some of these options only when a decode server offloads KV.
 _OF_SGLANG: Final = (
     *("backend_name", "module_path", "class_name", "interface_v1", "file_storage_path"),
     *("hicache_storage_pass_prefix_keys", "tp_lcm_size", "allocator", "prefetch_threshold"),
@@ -114,7 +114,7 @@ class KvstoreHiCache(HiCacheStorage):
             splits = config.should_split_heads and host_pool_name == PoolName.KV
             split = config.tp_lcm_size // config.tp_size if splits else 1
             self._pools[name] = Pages(name, host_pool, config, split=split)
-        # On older nodes, adaptive eviction cannot handle several KV pools, so ask them to use LRU.
+        # Ask nodes of older releases to use LRU. Their adaptive policy supports only one KV pool.
         if len(self._pools) > 1:
             self._store._native.evict_by_lru(before_wire=4)
 
@@ -137,7 +137,7 @@ class KvstoreHiCache(HiCacheStorage):
     # ---- reporting prompts to the adaptive eviction policy
 
     def _chains(self, extra_info: Any) -> Chains | None:
-        """Returns a `Chains`, or None if this rank has nothing to report to the eviction policy."""
+        """Returns a helper for reporting prompts, or None if this rank should not report them."""
         if getattr(extra_info, "prefix_keys", None) is None or self._stale():
             return None
         whole = [pages for name, pages in self._pools.items() if name in self._whole]
@@ -150,10 +150,10 @@ class KvstoreHiCache(HiCacheStorage):
     def _report_lookup(
         self, keys: list[str], extra_info: Any, hits: int = 0, tails: Sequence[Tail] = ()
     ) -> None:
-        """Tells the store's adaptive eviction policy that SGLang looked up a prompt.
+        """Reports a prompt lookup to the store's adaptive eviction policy.
 
-        hits: the number of pages that were found.
-        tails: the pages that hold a sliding window or a recurrent state.
+        `hits` is the number of pages that were found. `tails` lists the pages that hold a sliding
+        window or a recurrent state.
         """
         if keys and (chains := self._chains(extra_info)):
             prefix = chains.names(extra_info.prefix_keys)[: _CALL_BLOCKS_MAX - 1]
@@ -169,7 +169,7 @@ class KvstoreHiCache(HiCacheStorage):
         Lookups contain only prompts, so this is how the policy learns about generated tokens.
         """
         if keys and (chains := self._chains(extra_info)):
-            # SGLang saves `tails` before the other pages, so the policy needs the whole prefix too.
+            # SGLang saves window and state pages first, so report the whole prefix with them.
             prefix = extra_info.prefix_keys if tails else extra_info.prefix_keys[-1:]
             names = chains.names([*prefix, *keys], tails)
             with contextlib.suppress(StoreClosed):
@@ -202,17 +202,17 @@ class KvstoreHiCache(HiCacheStorage):
         pages, keys, indices = self._pools[str(transfer.name)], transfer.keys, transfer.host_indices
         if not (keys and _window(transfer)):
             return self._save(pages, keys, indices, _prefix(extra_info, transfer))
-        # The store evicts a put's last block first. Reverse the pages to make that the oldest one.
+        # A put's blocks are evicted last to first. Reverse the pages, so the oldest goes first.
         backwards = indices.reshape(len(keys), -1).flip(0).flatten()
         return self._save(pages, keys[::-1], backwards, ())[::-1]
 
     def _save(
         self, pages: Pages, keys: list[str], indices: Any, prefix: Sequence[str] | None
     ) -> list[bool]:
-        """Saves pages of one pool, and returns for each page whether it is now stored.
+        """Saves pages of one pool, and returns one success flag per page.
 
-        `prefix` holds the hashes of the prompt's earlier pages, which the store should keep at
-        least as long as the new pages. Pass None if the pages do not depend on each other.
+        `prefix` holds the hashes of the prompt's earlier pages, which should not be evicted before
+        the new ones. It is None if the pages do not depend on each other.
         """
         if not keys or self._stale() or not pages.block_bytes:
             return [not pages.block_bytes] * len(keys or ())
@@ -247,7 +247,7 @@ class KvstoreHiCache(HiCacheStorage):
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: list[Any] | None = None, extra_info: Any = None
     ) -> Any:
-        # SGLang's BLOCK_GROUPS pools hold second copies of pages, so a hit does not need them.
+        # Skip pools of type BLOCK_GROUPS, because they only hold duplicates of other pages.
         others = [t for t in pool_transfers or () if t.hit_policy != PoolHitPolicy.BLOCK_GROUPS]
         names = [PoolName.KV, *(each.name for each in others)]
         windows = [None, *(_window(each) for each in others)]
@@ -256,8 +256,8 @@ class KvstoreHiCache(HiCacheStorage):
         if (held := self._held(pools, keys)) is None:
             return PoolTransferResult(0, {}, [])
         ends = [restorable(*pool) for pool in zip(held, windows, strict=True)]
-        # Include pools with 0 hits. For an omitted pool, SGLang would use another rank's hit count.
-        # In `buffer_only` mode, a false hit would stop SGLang from ever saving the page.
+        # Report every pool, even with 0 hits. Otherwise SGLang would use another rank's hit count.
+        # Never overstate a hit: in `buffer_only` mode, SGLang would not save the missing pages.
         longest = {
             name: int(np.flatnonzero(each & ends[0]).max(initial=-1)) + 1
             for name, each in zip(names, ends, strict=True)
@@ -374,9 +374,9 @@ def _window(transfer: Any) -> int | None:
 
 
 def _prefix(extra_info: Any, transfer: Any = None) -> Sequence[str] | None:
-    """Returns the hashes of the prompt's pages that come before this batch.
+    """Returns the hashes of the pages that precede this batch in the prompt.
 
-    Returns None for a sliding window or recurrent state, which is usable without earlier pages.
+    Sliding windows and recurrent states do not need earlier pages, so for them it returns None.
     """
     if transfer is not None and transfer.hit_policy != PoolHitPolicy.ALL_PAGES:
         return None
@@ -384,9 +384,9 @@ def _prefix(extra_info: Any, transfer: Any = None) -> Sequence[str] | None:
 
 
 def _chain(pages: Pages, prefix: Sequence[str], keys: list[str]) -> tuple[list[str], int]:
-    """Returns (block names for `prefix + keys`, number of blocks in the prefix).
+    """Returns the block names of `prefix` and `keys`, and how many of them belong to `prefix`.
 
-    If there are too many blocks for one call to the store, the prefix is shortened.
+    The prefix is shortened if the list would be too long for one call to the store.
     """
     kept_prefix = prefix[: max(0, _CALL_BLOCKS_MAX // pages.split - len(keys))]
     return pages.names([*kept_prefix, *keys]), len(kept_prefix) * pages.split

@@ -14,14 +14,14 @@ from typing import TypeAlias
 
 from kvstore.integrations.sglang.pages import Pages
 
-# A `Tail` lists the pages of a prompt's last sliding window or recurrent state: (pool, hashes).
+# A `Tail` is a (pool, page hashes) pair. It describes one sliding window or recurrent state.
 Tail: TypeAlias = tuple[Pages, Sequence[str]]
 
 
 class Chains:
     """Builds the list of a prompt's blocks for the eviction policy.
 
-    whole: the pools in which a hit needs every page of the prefix. The "kv" pool must be first.
+    `whole` lists the full-attention pools, starting with the pool named "kv".
     """
 
     def __init__(self, whole: Sequence[Pages], rank: int) -> None:
@@ -35,10 +35,10 @@ class Chains:
         return pages.tags_of_ranks if self._shared else pages.tags
 
     def names(self, hashes: Sequence[str], tails: Iterable[Tail] = ()) -> list[str]:
-        """Returns a prompt's block names. The store evicts from the end of this list.
+        """Returns a prompt's block names, ordered so that the last one should be evicted first.
 
-        The full-attention pages come first. Sliding windows and recurrent states follow, with their
-        oldest pages last.
+        The list starts with the full-attention pages. It ends with the pages of sliding windows and
+        recurrent states, from newest to oldest.
         """
         names = [f"{tag}:{page}" for page in hashes for tag in self._tags]
         for pages, last in tails:

@@ -27,7 +27,7 @@ def sglang_version() -> str:
 
 @contextlib.contextmanager
 def guarded() -> Iterator[None]:
-    """Turns a missing SGLang module or attribute into an InvalidArgument that names the release."""
+    """Raises InvalidArgument if the enclosed code uses an API that this SGLang release lacks."""
     try:
         yield
     except (ImportError, AttributeError) as error:
@@ -47,7 +47,7 @@ class Weights:
     # `sources` holds the (path, revision) of the model, and of its draft model if there is one.
     sources: list[tuple[str, str | None]]
     download_dir: str | None
-    # If a flag stops SGLang from reading the weight files, this is that flag. Otherwise it is "".
+    # Holds the flag, if any, that makes SGLang skip the weight files, like "--load-format dummy".
     unread_because: str
     context_length: int | None
     load_format: str
@@ -70,7 +70,7 @@ def served_weights() -> Weights:
     }
     if not SGLANG.is_literal(sglang_version()):
         values["dtype"] = {"half": "float16", "float": "float32"}.get(model.dtype, model.dtype)
-        # Let a server with a "bf16" KV cache share KV with a server that uses "auto".
+        # Treat the KV cache dtypes "bf16" and "auto" as equal, so that such servers can share KV.
         # KV of different dtypes is never mixed up, because block names include the actual dtype.
         if model.kv_cache_dtype in ("bf16", "bfloat16"):
             values["kv_cache_dtype"] = "auto"
@@ -130,10 +130,7 @@ def model_fields() -> dict[str, Any]:
 
 
 def _sparse_top_k() -> int:
-    """Returns the top-k of the model's sparse attention, or 0 for a dense model.
-
-    SGLang uses dense attention for sequences that are shorter than top-k.
-    """
+    """Returns how many tokens the model's sparse attention selects, or 0 for a dense model."""
     from sglang.srt.configs.model_config import get_dsa_index_topk, is_deepseek_dsa
     from sglang.srt.runtime_context import process_model_config
 
@@ -275,13 +272,13 @@ def pool_facts(pool: Any, config: Any) -> PoolFacts:
     from sglang.srt.mem_cache.pool_host.page_interleave import PageInterleaveHostPool
 
     def own(kind: type, name: str, otherwise: object) -> Any:
-        """Reads an attribute that is required in pools of class `kind`, and optional in others."""
+        """Reads a pool attribute. If the pool's class is `kind`, the attribute must exist."""
         return getattr(pool, name) if type(pool) is kind else getattr(pool, name, otherwise)
 
     if isinstance(pool, PageInterleaveHostPool) or hasattr(pool, "placement"):
         raise InvalidArgument("kvstore does not take pages that are interleaved over ranks")
     oldest = is_oldest(sglang_version())
-    # Since SGLang 1.0, MLA pages can differ between ranks, because they may hold draft-model KV.
+    # Since SGLang 1.0, an MLA page may include draft-model KV, which can differ between ranks.
     replicated = config.is_mla_model if oldest else config.is_rank_replicated
     sharded = isinstance(pool, MHATokenToKVPoolHost | MHATokenToKOnlyPoolHost | MambaPoolHost)
     on_device = getattr(pool, "device_pool", None)

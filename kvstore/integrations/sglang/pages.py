@@ -22,11 +22,11 @@ TAG_DIGITS: Final = 24
 
 
 class Pages:
-    """Maps the pages of one host pool to block names and memory.
+    """Gives the block names and memory addresses for the pages of one SGLang host pool.
 
-    Each page is stored as `split` blocks, each with a subset of the KV heads. This lets engines
-    with different tensor-parallel sizes share blocks. The constructor takes SGLang's
-    HiCacheStorageConfig, and raises InvalidArgument.
+    A page can be divided by KV head into several blocks, so that engines with different TP sizes
+    can share it. `split` is the number of blocks per page. `config` is SGLang's
+    HiCacheStorageConfig. Raises InvalidArgument.
     """
 
     def __init__(self, name: str, pool: Any, config: Any, *, split: int) -> None:
@@ -76,8 +76,8 @@ class Pages:
     def _view(self) -> npt.NDArray[np.uint8] | None:
         """Returns the pool as an array with the axes (page, layer, K or V, byte).
 
-        Returns None unless the memory has the expected `layer_first` layout. Copies then take about
-        50% longer, because we must ask SGLang for each page's addresses.
+        Returns None if the pool's layout is not `layer_first`. Without the array, we must ask
+        SGLang for each page's addresses, and copying takes about 50% longer.
         """
         memory = getattr(self._pool, "kv_buffer", None)
         # An MLA buffer has 4 dimensions, and a buffer with separate K and V has 5.
@@ -102,7 +102,7 @@ class Pages:
         return [f"{tag}:{page}" for page in hashes for tag in self.tags]
 
     def blocks(self, num_pages: int, indices: Any) -> list[Any]:
-        """Returns the host memory of `num_pages` pages, with one entry per block of the store.
+        """Returns the host memory of each block in the given pages.
 
         `indices` gives each token's position in SGLang's host pool.
         """

@@ -21,10 +21,10 @@ _renamed: Final = ContextVar("kvstore_renamed", default=False)
 
 
 def register() -> None:
-    """Installs the hooks that enable kvstore with decode context parallelism.
+    """Patches SGLang so that kvstore can be used with decode context parallelism.
 
-    SGLang calls this in every process, even if kvstore is not used. Only the newest tested SGLang
-    release gets the hooks.
+    Only the newest tested SGLang release is patched. SGLang calls this function in every process,
+    even if kvstore is not used.
     """
     if minor_of(sglang_version()) == SGLANG.newest:
         hook_attachment(_attach, _create)

@@ -19,9 +19,10 @@ _ACTIVATION_DTYPES: Final = (
 
 
 def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
-    """Returns the server arguments that could change the KV, but are set to harmless values.
+    """Returns the server arguments whose current values do not affect the KV.
 
-    For example, `load_format` is harmless unless the format quantises the weights.
+    It checks only arguments for which the value matters. For example, `load_format` affects the KV
+    only if the chosen format quantises the weights.
     """
     loader = values.get("model_loader_extra_config") or {}
     loader = json.loads(loader) if isinstance(loader, str) else loader
@@ -37,10 +38,10 @@ def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
     for name in ("dsa_prefill_backend", "dsv4_prefill_backend"):
         # The "flashmla_sparse_q8" backend changes the KV, because it computes attention in FP8.
         neutral[name] = values.get(name) != "flashmla_sparse_q8"
-    # The draft model's W4A4 setting defaults to the target model's, so an equal value is harmless.
+    # The draft model inherits the target model's W4A4 setting, so repeating it changes nothing.
     draft = "speculative_enable_w4a4_mxfp4_megamoe"
     neutral[draft] = values.get(draft) == values.get("enable_w4a4_mxfp4_megamoe")
-    # Moving MoE experts to the CPU changes the KV only if they use separate weight files there.
+    # The number of experts on the GPU affects the KV only if CPU experts have their own weights.
     neutral["kt_num_gpu_experts"] = values.get("kt_weight_path") is None
     return {name for name, is_neutral in neutral.items() if is_neutral}
 
@@ -54,7 +55,7 @@ def separating_by_model(
     Arguments that the user has not set are left out.
     """
     found = set()
-    # Gemma's image tokens attend to later tokens with Triton, but not with every backend.
+    # In Gemma, the attention backend decides whether image tokens can attend to later tokens.
     backends = set(filter(values.get, ("attention_backend", "prefill_attention_backend")))
     if backends and "gemma" in model()["model_type"] and model().get("vision_config"):
         found |= backends
@@ -68,7 +69,7 @@ def _names(*texts: str) -> frozenset[str]:
     return frozenset(" ".join(texts).split())
 
 
-# Block keys already depend on these server arguments, through weights.py or pages.py.
+# These server arguments are hashed into the block keys by weights.py or pages.py.
 KEYED: Final = _names("""
     attn_cp_size attn_dp_size c128_page_size context_length dcp_size disable_hybrid_swa_memory
     dtype enable_dp_attention enable_dsa_cache_layer_split hicache_mem_layout
@@ -79,8 +80,8 @@ KEYED: Final = _names("""
 """)
 
 # These arguments can change the KV, so two servers share KV only if they use the same values.
-# `enforce_shared_experts_fusion` can change the KV: in Quark models it may quantise an expert.
-# `enable_waterfill` is listed because it implies `enforce_shared_experts_fusion`.
+# In Quark models, `enforce_shared_experts_fusion` may quantise an expert, which changes the KV.
+# `enable_waterfill` can change the KV, because it turns on `enforce_shared_experts_fusion`.
 SEPARATING: Final = _names("""
     cp_kv_layout custom_weight_loader debug_tensor_dump_input_file decrypted_config_file
     decrypted_draft_config_file deepep_dispatcher_output_dtype disable_fast_image_processor
@@ -274,7 +275,7 @@ _REASONED: Final = _names(
     enable_nccl_nvls enable_symm_mem enable_torch_symm_mem
     enforce_disable_flashinfer_allreduce_fusion flashinfer_allreduce_fusion_backend
     """,
-    # These parallelism arguments are harmless, because a block's name already identifies its shard.
+    # These arguments divide work among ranks. Shards cannot be confused, as each has its own name.
     """
     cp_strategy dcp_comm_backend dcp_replicate_q_proj disable_attn_tp_gather
     enable_attn_tp_input_scattered enable_cp_decode_attn_tp enable_dense_mlp_attn_tp
@@ -317,7 +318,7 @@ _REASONED: Final = _names(
     """,
     # These arguments set the thread counts for experts that KTransformers runs on the CPU.
     "kt_cpuinfer kt_threadpool_count",
-    # These arguments only decide when SGLang snapshots a Mamba state, and how the state is rounded.
+    # These arguments control only the timing and rounding of Mamba state snapshots.
     """
     decode_state_free_radix_default disable_mamba_decode_tracking
     enable_mamba_cache_stochastic_rounding hybrid_cache_checkpoints_level

@@ -11,8 +11,8 @@ from typing import Final
 from kvstore.integrations.releases import variable_names
 
 # Servers must agree on these variables to share KV.
-# The list includes variables that fake results, load other code or change the quantisation.
-# The list also has variables that change the page layout, the model's input or the attention.
+# A variable belongs here if it fakes results, loads other code or changes the quantisation.
+# A variable belongs here if it changes the page layout, the model's input or the attention.
 # A server in deterministic mode must not load KV from ordinary servers, or its output could vary.
 SEPARATING: Final = variable_names(
     "SGLANG_",
@@ -52,7 +52,7 @@ SEPARATING: Final = variable_names(
 )
 
 # Paths, addresses, logging, limits, scheduling and equivalent kernels do not change the KV.
-# MOE_NVFP4_DISPATCH is harmless, because it only moves activation quantisation to another step.
+# MOE_NVFP4_DISPATCH only decides which step quantises the activations, so the KV is the same.
 NEUTRAL: Final = variable_names(
     "SGLANG_",
     """

@@ -10,7 +10,7 @@ from typing import Final
 
 from kvstore.integrations.releases import Releases, minor_of
 
-# Block keys for SGLang 0.5.23 are the same as in kvstore 0.3.0, so old caches stay usable.
+# This is the oldest supported SGLang. It can still load the blocks that kvstore 0.3.0 saved.
 _OLDEST: Final = (0, 5, 23)
 
 

@@ -31,7 +31,7 @@ from kvstore.integrations.weights import Identity, identity_of, model_name, sett
 
 _log = logging.getLogger("kvstore.sglang")
 _ADVICE: Final = 'name the weights yourself, by "weights" in the backend\'s extra config'
-# The "weights" option must change after each weight update. This dict detects a reused value.
+# Updated weights need a new name in the "weights" option. This dict holds the names used so far.
 _updates_by_name: dict[str, int] = {}
 
 
@@ -58,7 +58,7 @@ def identify(named: str) -> tuple[str, Identity]:
         for role, (path, revision) in zip(roles, weights.sources, strict=False):
             files, config = _of_files(_folder(path, revision, weights.download_dir), weights)
             more += [(f"{role}'s files", files.fingerprint), (f"{role}'s config.json", config)]
-            # With LongRoPE, the KV depends on the context length, so the length is hashed.
+            # Hash the context length for LongRoPE models, because their KV depends on it.
             length = weights.context_length if "longrope" in config else ""
             more.append((f"{role}'s context length", str(length)))
             details |= {f"{name} of {role}": text for name, text in files.facts.items()}
@@ -105,7 +105,7 @@ def _folder(path: str, revision: str | None, download_dir: str | None) -> Path:
 
     where = {"revision": revision, "cache_dir": download_dir, "local_files_only": True}
     try:
-        # SGLang does not download every file. `ignore_patterns` lets us use an incomplete folder.
+        # SGLang downloads only some of a model's files, so accept an incomplete folder.
         return Path(snapshot_download(path, ignore_patterns="*", **where))
     except (OSError, ValueError) as error:
         raise InvalidArgument(f"the files of {path} are not found ({error}); {_ADVICE}") from error

@@ -128,7 +128,7 @@ def is_plain_attention(kv_cache_config: Any) -> bool:
 
 
 def storage_summary(vllm_config: Any, kv_cache_config: Any) -> str:
-    """Describes for the startup log how the pages are stored, and any limits on sharing them."""
+    """Returns a log message that says how pages are stored and which engines can share them."""
     opaque = sorted({each.name for each in internals.layers_of(kv_cache_config) if each.foreign})
     if internals.context_facts(vllm_config):
         opaque.append("context parallelism")
@@ -147,10 +147,9 @@ def storage_summary(vllm_config: Any, kv_cache_config: Any) -> str:
 
 
 def layers_by_spec(kv_cache_config: Any) -> list[tuple[int, Layer, list[str]]]:
-    """Sorts the layers into groups whose KV is stored together.
+    """Groups the layers that have the same vLLM page table and KV format.
 
-    The layers of a group share one vLLM page table and one KV format. Returns (page table index, KV
-    format, layer names) for each group.
+    Returns (page table index, KV format, layer names) for each group.
     """
     found = []
     for table, group in enumerate(kv_cache_config.kv_cache_groups):
@@ -170,7 +169,8 @@ def describe(
 ) -> tuple[KVGroup, list[Any]]:
     """Returns the KV format of a group of layers, and a view of each layer's KV memory.
 
-    `replicas()` must say how many ranks hold a copy of each KV head (`internals.head_replicas`).
+    `replicas` is a callback that returns how many ranks hold each KV head (see
+    `internals.head_replicas`).
     """
     kind: Any = each.kind
     spec, window = each.spec, each.window_tokens
@@ -237,8 +237,8 @@ def _has_plain_heads(spec: Any, view: torch.Tensor) -> bool:
 def _total_heads(vllm_config: Any, spec: Any) -> int:
     """Returns the number of distinct KV heads across all tensor-parallel ranks.
 
-    Ranks may hold copies of the same head, and the configuration does not always show that. When in
-    doubt, every head counts as distinct. This may waste space, but never loads wrong KV.
+    If the model's config is ambiguous, it assumes that each rank has different heads. A wrong guess
+    only wastes space.
     """
     models, speculation = [vllm_config.model_config], vllm_config.speculative_config
     if internals.draft_keeps_kv(vllm_config):

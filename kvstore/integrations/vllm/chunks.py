@@ -22,7 +22,7 @@ from kvstore import _core
 from kvstore.integrations.connection import Warnings
 from kvstore.keys import text_keys
 
-# A transfer's timeout grows with each GiB in flight, because it may queue behind the others.
+# Transfers can queue behind each other, so their timeout grows with each GiB in flight.
 _BYTES_PER_TIMEOUT: Final = 1 << 30
 
 
@@ -40,10 +40,10 @@ class Lookups:
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """Consecutive chunks of a prompt that are to be saved.
+    """Describes consecutive chunks to save.
 
-    names: the chunks' names. Earlier chunks of the prompt may be listed first, but are not saved.
-    rows: the position in vLLM's CPU tier of each chunk to save.
+    `rows` gives their positions in vLLM's CPU tier. `names` lists the names of any preceding
+    chunks, followed by the names of the chunks to save.
     """
 
     names: Sequence[bytes]
@@ -139,7 +139,7 @@ class Chunks:
     # ---- save and load
 
     def save(self, number: int, salt: bytes, chains: Sequence[Chain]) -> None:
-        """Starts a save job. The store treats later entries of `chains` as more recently used."""
+        """Starts a job that saves chunks. `chains` is ordered from least to most recently used."""
         job = self._begin(_Job(number, None, num_rows=sum(len(each.rows) for each in chains)))
         timeout = self._timeout_s()
         try:
@@ -154,11 +154,7 @@ class Chunks:
     def load(
         self, number: int, lookups: Lookups, names: Sequence[bytes], rows: Sequence[int]
     ) -> None:
-        """Starts a load job.
-
-        A chunk that fails to load is marked as a miss in `lookups`. A chunk is also marked as a
-        miss after its second load, because vLLM could otherwise evict and reload it forever.
-        """
+        """Starts a load job. A chunk that fails to load is marked as a miss in `lookups`."""
         job = self._begin(_Job(number, lookups, names, num_rows=len(rows)))
         keys = self._keys([_salted(lookups.salt, name) for name in names])
         try:
@@ -212,7 +208,7 @@ class Chunks:
                 came = (whole & (results[0].codes == kvstore.Status.OK)).tolist()
             job.lookups.held.update(zip(job.names, came, strict=True))
             loaded = [name for name, ok in zip(job.names, came, strict=True) if ok]
-            # vLLM would evict and reload chunks forever if a hit were too large for its CPU tier.
+            # If a hit does not fit in vLLM's CPU tier, vLLM keeps evicting and reloading chunks.
             # To prevent endless reloads, report a chunk as missing once it has been loaded twice.
             job.lookups.held.update(dict.fromkeys(job.lookups.loaded.intersection(loaded), False))
             job.lookups.loaded.update(loaded)

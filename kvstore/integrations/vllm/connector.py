@@ -81,8 +81,8 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
     def has_unordered_loads(self) -> bool:
         """Tells vLLM that our loads do not wait for the engine steps that are queued on the GPU.
 
-        vLLM then delays reusing a freed page until those steps have written it. Otherwise a late
-        write could overwrite loaded KV (see queued_steps.py).
+        A queued step may still write to a freed page, and so overwrite the KV that we load there.
+        vLLM prevents this by reusing the page only after the step ends (see queued_steps.py).
         """
         return bool(self._kv_transfer_config.is_kv_consumer)
 
@@ -130,7 +130,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
                 internals.free_unread_pages(self, table, request)
                 tables = internals.page_tables(self, request)
             load = self._scheduler.allocated(request, tables, num_external_tokens)
-            # A synchronous load may still fail, so other requests must not reuse its pages yet.
+            # A synchronous load may fail later, so keep its pages out of vLLM's prefix cache.
             if self._sync:
                 first = min(span.first for span in load.all_spans())
                 internals.uncache_pages(self, set(tables[0][first:]))
@@ -202,8 +202,8 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
     def finish_forward(self) -> None:
         """Checks whether the forward pass ran with the expected LoRA adapters.
 
-        With the V2 runner, checking in `start_load_kv` would be too late. That hook runs after
-        sampling, when an adapter may already have been replaced.
+        The check must run before an adapter can be replaced. `start_load_kv` is too late for that,
+        because vLLM's V2 runner calls it after sampling.
         """
         self._worker.adapters.check_step()
 

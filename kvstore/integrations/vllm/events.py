@@ -32,9 +32,9 @@ _log = init_logger("vllm.kvstore")
 _MEDIA: Final = {DRAM: MEDIUM_CPU, SSD: MEDIUM_STORAGE}
 _LOCAL: Final = "LOCAL"
 _POLL_S: Final = 0.1
-# Events are published only during engine steps. An idle engine keeps stepping for up to _BUSY_S.
+# An idle engine keeps stepping for up to this many seconds, so that it can publish pending events.
 _BUSY_S: Final = 1.0
-# Up to this many blocks share one `_Run`. Keep it small, as one block keeps the whole `_Run` alive.
+# Blocks are tracked in small batches, because a batch uses memory until all its blocks are gone.
 _RUN_BLOCKS: Final = 32
 
 
@@ -45,7 +45,7 @@ class _Run:
     group: int
     spec: internals.EventGroup
     first: int
-    # The first hash is that of the preceding block, or None at the start of the prompt.
+    # `hashes` holds the parent block's hash (None if there is no parent), then one hash per block.
     hashes: list[Any]
     tokens: Sequence[int]
     adapter: Any
@@ -87,8 +87,7 @@ class _Run:
 class _Moved:
     """Consecutive blocks that were saved or loaded.
 
-    Each pipeline stage stores its own layers of these blocks, so `spans` lists the blocks for every
-    stage.
+    `spans` repeats this range of blocks for each pipeline stage.
     """
 
     run: _Run
@@ -98,9 +97,9 @@ class _Moved:
 
 
 class SaveEvents:
-    """Publishes a STORAGE event for each save once all workers have completed it.
+    """Publishes a KV event whenever all workers have finished saving some blocks.
 
-    It never publishes removals. Only the scheduler's thread may use it.
+    It does not report evictions. Only the scheduler's thread may use this class.
     """
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, link: Link) -> None:
@@ -141,7 +140,7 @@ class SaveEvents:
 
     def on_save_end(self, number: int, *, stored: bool) -> None:
         for moved in self._saves.pop(number):
-            # With a draft model, vLLM can hash a block only once it knows the next token.
+            # Skip blocks that have no hash yet. With a draft model, vLLM hashes one token late.
             if stored and (blocks := range(len(moved.run.hashes) - 1)):
                 self._ready.append(moved.run.stored(blocks, MEDIUM_STORAGE))
 
@@ -149,7 +148,7 @@ class SaveEvents:
         """Does nothing, because this class publishes no events for loads."""
 
     def on_cleared(self) -> None:
-        """Does nothing. This class reports each save once, even if vLLM resets its prefix cache."""
+        """Does nothing, because this class does not repeat events after a prefix cache reset."""
 
     def on_new_weights(self) -> None:
         """Does nothing, because this class never publishes removals."""
@@ -186,9 +185,9 @@ class HostEvents(SaveEvents):
         self._busy_until = 0.0  # Only the scheduler's thread uses this deadline.
 
     def on_save_end(self, number: int, *, stored: bool) -> None:
-        """Starts tracking the blocks of a finished save.
+        """Starts tracking the blocks of a save that has ended, even if it failed.
 
-        A failed save is tracked too, because polling the nodes reveals which blocks were stored.
+        The nodes will later tell us which of the blocks were really stored.
         """
         self._busy_until = time.monotonic() + _BUSY_S
         self._add(self._saves.pop(number, []))
@@ -198,10 +197,9 @@ class HostEvents(SaveEvents):
         self._add(self._runs(request, move))
 
     def on_cleared(self) -> None:
-        """Publishes all blocks again after vLLM has reset its prefix cache.
+        """Publishes all stored blocks again after vLLM has reset its prefix cache.
 
-        vLLM's AllBlocksCleared event makes routers forget this engine's blocks, although the store
-        still has them. Events from before the reset are discarded.
+        The reset makes routers forget this engine's blocks, although the store still has them.
         """
         with self._lock:
             self._ready, self._cleared = [], True
@@ -235,8 +233,7 @@ class HostEvents(SaveEvents):
     def busy(self) -> bool:
         """Returns whether the engine should keep stepping in order to publish more events.
 
-        Once the engine has stopped stepping, new events do not restart it, because it may be
-        entering sleep mode.
+        It never wakes an engine that has stopped, because that engine may be entering sleep mode.
         """
         with self._lock:
             more = bool(self._ready) or self._done < self._asked
@@ -249,7 +246,7 @@ class HostEvents(SaveEvents):
             self._closed = True
         self._wake.set()
         if self._thread is not None:
-            # If the thread is still blocked after this wait, closing the store will unblock it.
+            # Wait only briefly. A stuck background thread will exit when the store is closed.
             self._thread.join(_BUSY_S)
 
     # ---- the background thread
@@ -295,19 +292,19 @@ class HostEvents(SaveEvents):
                 _log.warning(
                     'the store publishes no KV events; try "kv_events": "saves": %s', error
                 )
-        # Add events only when the queue is empty, so that they do not pile up in an idle engine.
+        # Queue new events only after vLLM has taken the old ones, so that they cannot pile up.
         events = [] if self._ready else list(_events_of(blocks.take_changes()))
         with self._lock:
             self._ready += [] if self._cleared else events
-            # If the scheduler asked for another poll during this one, that request stays pending.
+            # This poll answers only the requests that arrived before it began.
             self._done = asked
 
 
 def _blocks_of(moved: _Moved, keys: GroupKeys) -> Iterator[Block]:
-    """Yields the transferred blocks from last to first.
+    """Yields the saved or loaded blocks from last to first.
 
-    When we track too many blocks, we forget the ones that were added first. The reverse order
-    therefore keeps a prompt's prefix the longest.
+    When `HostBlocks` is full, it forgets blocks in the order in which they were added. The start of
+    a prompt matters most, so it is added last.
     """
     count = len(moved.run.hashes) - 1
     shards = [b""] * count

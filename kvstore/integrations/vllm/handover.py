@@ -21,7 +21,8 @@ _ADDRESS_CHARACTERS_MAX: Final = 300
 class Handover:
     """The prefill-to-decode handover settings in a request's `kv_transfer_params`."""
 
-    announces: bool = False  # If true, this engine prefills and another engine decodes.
+    # If true, this engine only prefills, and then announces the stored KV to a decode engine.
+    announces: bool = False
     node: str = ""  # `node` is the preferred destination of the request's blocks.
     # If true, the router has asked for a handover through kvstore by setting "kvstore_node".
     directed: bool = False
@@ -69,7 +70,7 @@ def announcement(
         own["kvstore_lora"] = lora
     if trouble:
         own |= {"kvstore_tokens": 0, "kvstore_trouble": trouble}
-    # In a MultiConnector, return only kvstore's fields. vLLM crashes if a field is set twice.
+    # In a MultiConnector, omit the standard fields. vLLM crashes if two connectors set one field.
     if not alone:
         return own if handover.directed else None
     usual = {"do_remote_prefill": True, "do_remote_decode": False, "remote_engine_id": engine}

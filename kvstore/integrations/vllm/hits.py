@@ -56,7 +56,7 @@ class Rules:
             if any(layer.foreign for layer in internals.named_layers(group).values())
         }
         # With some layer types, decode and prefill compute different KV for the same token.
-        # If a layer type is unknown, follow vLLM: save generated tokens only with prefix caching.
+        # For unknown layer types, save the KV from decoding only if vLLM would cache it too.
         self.saves_answers = not self._foreign or vllm_config.cache_config.enable_prefix_caching
 
     def pages_to_save(
@@ -66,8 +66,8 @@ class Rules:
         pages = pages[blocks.start : blocks.stop]
         if table not in self._foreign or group.kind != "window":
             return pages
-        # For an unknown type of sliding-window layer, save only the windows that vLLM caches.
-        # With DeepSeek-V4, saving every window would take several times as much space.
+        # We do not know this type of sliding-window layer, so save only what vLLM itself caches.
+        # Saving all of DeepSeek-V4's sliding-window pages would take several times more space.
         lookahead = self._config.num_hash_lookahead_tokens
         interval, ends = internals.retention(self._caches, request, lookahead)
         ends = [end // self.step * self.step for end in ends]
@@ -103,30 +103,27 @@ def without_null_pages(spans: Sequence[Span]) -> list[Span]:
 
 
 def tail_spec(spec: kvstore.BlockSpec, step: int) -> kvstore.BlockSpec:
-    """Returns the `BlockSpec` from which the keys of partial blocks are computed.
-
-    The result is only used for hashing. Partial blocks are stored in the same namespace as full
-    blocks.
-    """
+    """Returns a `BlockSpec` that is used only to compute the keys of partial blocks."""
     name = spec.namespace_id.hex()
     return kvstore.BlockSpec("tails", weights=name, block_tokens=step, block_bytes=None)
 
 
 def with_tail(keys: kvstore.Keys, tail: kvstore.Keys, length: int) -> kvstore.Keys:
-    """Pads `keys` to `length` by repeating `tail`, the key of the prompt's partial last block.
+    """Pads `keys` to `length` with copies of `tail`, the key of the prompt's partial last block.
 
-    The key is repeated because layers with different block sizes look for it at different indexes.
+    The index of the last block depends on a layer's block size. With the copies, every layer finds
+    the key at the index that it expects.
     """
     array = np.concatenate([keys.array, tail.array.repeat(length - len(keys), axis=0)])
     return kvstore.Keys(array, keys.version, keys.namespace_id)
 
 
 def match_tails(store: kvstore.Store, tails: kvstore.Keys, unit: int) -> kvstore.PendingMatch:
-    """Starts looking up partial blocks, so that a hit can end inside a block.
+    """Starts looking up the partial blocks at which a hit could end.
 
-    If there are too many keys for one batch, only the last ones are looked up.
+    If they do not fit in one batch, it looks up those nearest to the end of the prompt.
     """
-    # A KV group with larger blocks needs several keys per block, so repeat each key.
+    # Repeat each key, because a KV group with 4x larger blocks looks at only every 4th key.
     repeats = unit // store.spec.block_tokens
     last = tails.array[-(_core.BATCH_BLOCKS_MAX // repeats) :]
     keys = kvstore.Keys(last.repeat(repeats, axis=0), tails.version, store.spec.namespace_id)
@@ -160,8 +157,7 @@ class Hits:
     def in_blocks(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
         """Returns the length in tokens of the longest hit that consists of full blocks.
 
-        The hit ends at a block boundary of every vLLM KV cache group, including the groups that
-        kvstore does not store.
+        The length is a multiple of the block size of every vLLM KV cache group.
         """
         tokens = self.blocks.longest(computed=computed, limit=limit, lookahead=lookahead)
         while beyond := tokens % self._rules.unit:
@@ -216,7 +212,7 @@ class Hits:
     def shard_keys(self, chain: kvstore.Keys, computed: int, limit: int) -> npt.NDArray[np.uint8]:
         """Returns the keys to prefetch for the longest hit: one per full block and TP rank."""
         tokens = self.in_blocks(computed=computed, limit=limit)
-        # We need only the block ranges from `spans`, so give it dummy page tables.
+        # Use dummy page tables, because only the block indexes matter here.
         numbers = [range(tokens)] * len(self._groups)
         keys = [np.empty((0, chain.array.shape[1]), np.uint8)]
         for span in self.blocks.spans(tokens, numbers, computed=computed):
