@@ -101,7 +101,7 @@ def size_text(num_bytes: int) -> str:
 
 
 def parse_seconds(value: float, name: str, *, zero: bool = False) -> float:
-    """Validates a duration in seconds: positive and at most a year. `zero` also allows 0."""
+    """Validates a duration in seconds, of up to a year. It may be 0 only if `zero` is true."""
     value = as_int(value)
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         raise InvalidArgument(f"{name}={value!r} is no number of seconds")
@@ -165,12 +165,10 @@ def check_reach(listen: Iterable[str], token_file: object) -> None:
 
 
 def connections_within_limit(wanted: int) -> int:
-    """Maximises the open-file limit, and returns how many of the `wanted` connections fit in it.
-
-    Some descriptors are reserved, so that a full server can still send an error to new clients.
-    """
+    """Maximises the open-file limit. Returns how many connections it allows, up to `wanted`."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    # Keep some descriptors spare, so that a full server can still send an error to new clients.
     return min(wanted, most - min(_FILES_SPARE + most // 8, most // 2))
 
 
@@ -349,7 +347,7 @@ class ConnectOptions:
 
     token: the access token of the cluster or of a tenant. Pass str, bytes, or the pathlib.Path of a
         token file. The file is reread every second. Only its owner and group may have read access.
-    timeout_s: the default timeout of a call. It also limits connecting, which gets at least 5 s.
+    timeout_s: the default timeout of a call. The connect timeout is the same, but at least 5 s.
     match_timeout_s: the deadline of `match_prefix` and `exists`. It is short, since a scheduler
         cannot wait for a node that hangs. A node that misses it is skipped until it answers.
     transport: "shm" maps the memory of a node on this host, "tcp" works everywhere, and "ucx" is

@@ -48,7 +48,7 @@ SOURCES: Final = {
     "computed": "computed",
 }
 CURVE_ERROR_MAX: Final = 0.04
-# The store may count up to 50% more tokens than the engines report, because reports arrive late.
+# Engines report their token counts late, so the store's own count may be ahead by this factor.
 _MATCHED_PER_REPORTED_MAX: Final = 1.5
 _NEARLY_ALL: Final = 0.9
 ID_SHOWN: Final = 12
@@ -230,9 +230,7 @@ class Demand:
 
     @property
     def counted(self) -> tuple[NamespaceDemand, ...]:
-        """Returns the statistics of each namespace. Namespaces that no longer exist are summed into
-        one extra entry.
-        """
+        """Returns the statistics of each live namespace, plus one total for former namespaces."""
         return self.namespaces if self.ended is None else (*self.namespaces, self.ended)
 
     @property
@@ -278,8 +276,9 @@ class Demand:
         return _sum_of([space.recent for space in self.namespaces])
 
     def split_models(self) -> Iterator[tuple[NamespaceDemand, NamespaceDemand]]:
-        """Yields pairs of namespaces that have the same tenant and model. The first of each pair is
-        the model's busiest namespace.
+        """Finds models for which a tenant uses several namespaces.
+
+        Yields each such model's busiest namespace, paired with each of its other namespaces.
         """
         by_model = defaultdict(list)
         for space in sorted(self.namespaces, key=lambda each: -each.tokens):
@@ -299,12 +298,9 @@ def _sum_of(parts: Sequence[Recent]) -> Recent:
 
 
 def _split(period_s: float, prompts: Mapping[str, int], matched: int, found: int) -> Recent:
-    """Combines the token counts that engines reported with the store's own lookup counts.
-
-    Some clients do not report their counts. If the store counted far more tokens than were
-    reported, the excess is attributed to those clients.
-    """
+    """Builds the token statistics of a period from the engines' reports and the store's counts."""
     reported = sum(prompts.values())
+    # If far more tokens were looked up than reported, assume that some clients send no reports.
     unsplit = matched - reported if matched > _MATCHED_PER_REPORTED_MAX * reported else 0
     return Recent(period_s, prompts, unsplit, max(0, min(unsplit, found - prompts.get("store", 0))))
 
@@ -314,10 +310,10 @@ def _tokens_in(split: Recent) -> int:
 
 
 def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
-    """Returns (engine hit ratio, store hit ratio, is_mixed), measured since startup.
+    """Returns the hit ratios of the engines' own caches and of the store, since startup.
 
-    The ratios rely on reports from the engines. If only some engines report, `is_mixed` is True and
-    the store's ratio may be too high. If no engine reports, the result is None.
+    The tuple ends with a flag, which is True if some engines send no statistics. The store's ratio
+    may then be too high. Returns None if no engine sends statistics.
     """
     spaces = demand.counted
     split = _sum_of([_split(0, of.prompt_tokens, of.tokens, saved_tokens([of])) for of in spaces])
@@ -341,8 +337,9 @@ def _by_source(counts: Sequence[Mapping[str, int]]) -> dict[str, int]:
 
 
 def saved_tokens(spaces: Iterable[NamespaceDemand]) -> int:
-    """Returns the number of tokens that were found in the store, minus those that could not be
-    read. The count may include tokens that an engine also had in its own cache.
+    """Returns the number of tokens that hit in the store, excluding failed reads.
+
+    A token counts even if the engine had it in its own cache.
     """
     return sum(sum(of.hit_tokens.values()) - sum(of.unread_tokens.values()) for of in spaces)
 
@@ -367,9 +364,7 @@ def period_text(period_s: float) -> str:
 
 
 def unsplit_text(recent: Recent) -> str:
-    """Returns a note that the store's hit ratio is only an upper bound, because some engines do not
-    report their own cache hits. Returns "" if all engines report them.
-    """
+    """Returns a warning if some engines do not report their own cache hits, or else ""."""
     if not recent.unsplit_tokens:
         return ""
     return (
@@ -419,13 +414,10 @@ def policy_text(demand: Demand) -> str:
 
 
 def differences(ours: Mapping[str, str], theirs: Mapping[str, str]) -> dict[str, tuple[str, str]]:
-    """Returns the fields in which two distinct namespaces differ.
-
-    The `salt` field is secret, so it cannot be compared. If all other fields are equal, the salt is
-    reported as the difference.
-    """
+    """Returns the fields in which two distinct namespaces differ."""
     pairs = {name: (ours.get(name, ""), theirs.get(name, "")) for name in {**ours, **theirs}}
     found = {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
+    # If all visible fields are equal, the namespaces must differ in their secret salts.
     return found or {"salt": ("(secret)", "(another secret)")}
 
 
@@ -506,8 +498,8 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
         if (space.tenant, space.spec.get("model")) == (spec.tenant, spec.model)
         and space.id != spec.namespace_id.hex()
     ]
-    # The server gives a salted namespace a different id if the client uses a tenant's token.
-    # If our namespace's id is not listed, recognise the namespace by its spec instead.
+    # If a client uses a salt and a tenant's token, the server lists its namespace under a new id.
+    # The caller's own namespace may appear under a different id, so recognise it by its fields.
     alike = [space for space in others if space.spec == ours]
     listed = any(space.id == spec.namespace_id.hex() for space in demand.namespaces)
     if not listed and len(alike) == 1:
@@ -533,9 +525,9 @@ class _FactsSpec(BlockSpec):
 
 
 def facts_spec(spec: BlockSpec, facts: Mapping[str, str]) -> BlockSpec:
-    """Packs an engine's settings into a dummy BlockSpec. Connect with that spec to upload them.
+    """Returns a dummy BlockSpec whose only purpose is to upload an engine's settings.
 
-    The real BlockSpec cannot carry the settings, because that would change all block keys.
+    Adding the settings to the engine's real BlockSpec would change all of its block keys.
     """
     pairs = list(facts.items())
     while True:
@@ -551,15 +543,15 @@ def facts_spec(spec: BlockSpec, facts: Mapping[str, str]) -> BlockSpec:
         )
         if len(about.canonical()) <= _RECORD_BYTES_MAX:
             return about
-        # The record is too large. Shrink it by hashing the last quarter of the settings together.
+        # The settings are too large to send, so merge the last quarter of them into one entry.
         kept = len(pairs) * 3 // 4
         pairs = [*pairs[:kept], (f"{pairs[kept][0]} or a later one", repr(pairs[kept:]))]
 
 
 def read_facts(record: bytes) -> tuple[str, dict[str, str]] | None:
-    """Unpacks the engine settings that `facts_spec` has packed into a serialised BlockSpec.
+    """Decodes the output of `facts_spec` into a namespace id and a hash of each engine setting.
 
-    Returns the engine's namespace id and a hash of each setting, or None for an ordinary BlockSpec.
+    Returns None if `record` holds an ordinary BlockSpec.
     """
     described = BlockSpec.describe(record)
     if described.get("model") != _FACTS_MODEL:

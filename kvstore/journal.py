@@ -37,12 +37,12 @@ ROOM_BYTES: Final = 16 << 20
 # At shutdown, a node gets this long to write its DRAM blocks to the SSD. Callers may allow longer.
 CLOSE_S: Final = 5.0
 _MAP_BYTES: Final = 1 << 20  # LMDB's map starts at this size, and doubles when it is full.
-# At startup, the C++ core receives the journal's entries in batches of about this size.
+# At startup, the journal is passed to the C++ core in batches of about this many bytes.
 _PIECE_BYTES: Final = 1 << 20
-# At most this many threads restore the SSD tier. More would only contend for locks.
+# This caps the threads that restore the SSD tier, because more would only contend for locks.
 _RESTORERS_MAX: Final = 16
 _SUM: Final = b"sum"
-# These key prefixes mark the journal's lists of blocks (r), access times (u) and deletions (x).
+# A journal key starts with "r" for a list of blocks, "u" for access times, or "x" for deletions.
 _OF_REGIONS: Final = (b"r", b"u", b"x")
 _WHY_EMPTY: Final = {
     "damaged": "the journal is damaged",
@@ -96,12 +96,12 @@ class Journal:
         return self
 
     def leave(self) -> None:
-        """Unregisters a user, and closes the journal if it was the last one."""
+        """Decrements the journal's user count, and closes the journal when the count reaches 0."""
         with self._lock:
             self._users -= 1
             if self._users > 0:
                 return
-        # `close` joins the journal's threads. If this is one of them, run `close` on a new thread.
+        # A journal thread cannot call `close` directly, because it would have to join itself.
         if threading.current_thread() in self._threads:
             threading.Thread(target=self.close, name="kvstore-close").start()
         else:
@@ -120,7 +120,7 @@ class Journal:
         self._node.ssd_wake()
         for thread in self._threads:
             thread.join(CLOSE_S)
-        # Close the files only if all threads have exited; one may be stuck on a hung disk.
+        # Leave the files open if a thread is still running, for example because its disk hangs.
         if not any(thread.is_alive() for thread in self._threads):
             for table in self._tables.values():
                 table.close()
@@ -187,6 +187,7 @@ class Journal:
                     sources.append((disk, threading.Lock(), _pieces(reading, step)))
             if not sources:
                 return
+            # Every disk gets at least one thread, even if that exceeds `_RESTORERS_MAX`.
             count = max(len(sources), min(_core.usable_cpus(""), _RESTORERS_MAX))
             # The ExitStack joins these threads before it closes their LMDB transactions.
             try:
@@ -238,7 +239,8 @@ def _write(table: lmdb.Environment, changes: list[Change]) -> str:
 def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
     """Opens a journal. Returns its LMDB environment and the disk's metadata (None if corrupt).
 
-    A truncated file or a nearly full disk could crash LMDB with SIGBUS. Both raise DiskUnavailable.
+    Raises DiskUnavailable if the file is truncated or the disk is nearly full, because LMDB could
+    then crash with SIGBUS.
     """
     try:
         path.mkdir(mode=0o700, exist_ok=True)
@@ -260,7 +262,8 @@ def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
 def _lengthen(table: lmdb.Environment) -> None:
     """Extends the journal file to the size of LMDB's memory map.
 
-    LMDB may leave its last pages unwritten, which would make an intact file look truncated.
+    Otherwise an intact file could look truncated, because LMDB does not always write its last
+    pages.
     """
     file, size = Path(table.path(), "data.mdb"), table.info()["map_size"]
     if file.stat().st_size < size:
@@ -291,13 +294,14 @@ def _is_cut(file: Path) -> bool:
 
 def _hash(key: bytes, value: bytes) -> int:
     """Hashes one entry for the journal's checksum."""
-    # Block lists ("r") have their own checksums, so that one bad list does not ruin the journal.
+    # Each list of blocks has a separate checksum, so that a corrupt list can be dropped on its own.
     return xxhash.xxh3_64_intdigest(key if key[:1] == b"r" else key + b"=" + value)
 
 
 def _checked_head(reading: lmdb.Transaction) -> Head | None:
-    """Verifies the journal's checksum, and returns the disk's metadata, or None on a mismatch. LMDB
-    has no checksums of its own, and a corrupt journal could bring back removed blocks.
+    """Returns the disk's metadata from a journal, or None if the journal's checksum is wrong.
+
+    LMDB itself does not detect corruption, which could make removed blocks reappear.
     """
     head, total, cursor = {}, 0, reading.cursor()
     for key in map(bytes, cursor.iternext(values=False)):
@@ -311,7 +315,7 @@ def _checked_head(reading: lmdb.Transaction) -> Head | None:
 def _start(stack: contextlib.ExitStack, work: Callable[[_A], _R], argument: _A) -> Future[_R]:
     """Runs `work(argument)` on a new thread. Closing `stack` joins the thread.
 
-    A ThreadPoolExecutor would refuse the work if the main thread had already exited.
+    Unlike ThreadPoolExecutor, this function works even after the main thread has exited.
     """
     result = Future[_R]()
 
@@ -328,9 +332,8 @@ def _start(stack: contextlib.ExitStack, work: Callable[[_A], _R], argument: _A) 
 
 
 def _lines(reading: lmdb.Transaction, letter: bytes) -> Iterator[tuple[bytes, memoryview]]:
-    """Yields the journal entries whose keys begin with `letter`. It scans instead of seeking,
-    because a corrupt B-tree could make a seek skip entries unnoticed.
-    """
+    """Yields the journal entries whose keys begin with `letter`."""
+    # Scan all keys, because seeking in a corrupt B-tree could silently skip entries.
     cursor = reading.cursor()
     for key in map(bytes, cursor.iternext(values=False)):
         if key[:1] == letter:
@@ -340,7 +343,7 @@ def _lines(reading: lmdb.Transaction, letter: bytes) -> Iterator[tuple[bytes, me
 def _pieces(reading: lmdb.Transaction, step: int) -> Iterator[Piece]:
     """Yields the journal's block entries in batches of about `_PIECE_BYTES`.
 
-    The C++ core restores SSD regions in groups of `step`, so a batch never splits such a group.
+    `step` is the number of consecutive disk regions that must be restored in the same batch.
     """
     others = [_lines(reading, letter) for letter in _OF_REGIONS[1:]]
     ahead = [next(lines, None) for lines in others]
@@ -370,7 +373,7 @@ def _apply(writing: lmdb.Transaction, changes: list[Change]) -> None:
     with writing.cursor() as cursor:
         for key, value in changes:
             found = cursor.set_range(key)
-            # Delete the old entry, and any other entry that has `key` as a prefix.
+            # Delete every entry whose key starts with `key`.
             while found and bytes(cursor.key()).startswith(key):
                 total ^= _hash(bytes(cursor.key()), bytes(cursor.value()))
                 found = cursor.delete()

@@ -86,7 +86,7 @@ class Keys:
 
     @property
     def version(self) -> int:
-        """Returns the namespace version of these keys. `clear()` starts a new version."""
+        """Returns the namespace version of these keys. Clearing a namespace changes its version."""
         return self._version
 
     @property
@@ -177,8 +177,8 @@ def make_keys(
 
 
 def keys_from_ids(spec: BlockSpec, ids: TokenIds, *, version: int = 0) -> Keys:
-    """Converts unsigned 64-bit block ids, such as an engine's own block hashes, to keys. Each id
-    must identify a block together with its whole prefix.
+    """Makes keys from unsigned 64-bit block ids, such as an engine's own block hashes. Each id must
+    depend on both its block and all earlier blocks of the prompt.
 
     The keys always use SHA-256, and never collide with keys made from tokens or strings.
     """

@@ -19,8 +19,9 @@ if TYPE_CHECKING:
 
 
 def look_for_ucx() -> None:
-    """Tells the C++ core where to find the pip-installed UCX library. That build lacks RDMA, so it
-    is used only if the system has no UCX.
+    """Tells the C++ core where pip has installed UCX, as a fallback for the system's UCX.
+
+    The system's UCX is preferred because pip's build lacks RDMA.
     """
     # Send UCX's log to stderr, so that it does not mix with the program's output.
     # Once UCX is loaded, setting UCX_LOG_FILE has no effect and triggers a warning.
@@ -41,8 +42,8 @@ def make_node(
 
     - `say` is called to report disk failures.
     - `daemon` holds the options of `kvstore node`, or None if the node runs inside a client.
-    - `claim_pool` lets a restarted node reuse its old memory. It returns that memory's file
-      descriptors, which the node then owns.
+    - `claim_pool` returns file descriptors for the memory that the node used before a restart.
+      The node takes ownership of them.
 
     In a cluster, namespaces may have been invalidated while the node was down. The node waits for a
     master to list them before it serves any restored block.

@@ -26,7 +26,7 @@ from kvstore.errors import CannotListen
 TICK_S: Final = 0.1
 # During shutdown, the conductor logs the number of unfinished responses at this interval.
 DRAIN_LOG_S: Final = 10.0
-# Responses that outlast the shutdown grace period are aborted after this extra delay.
+# In the last stage of shutdown, aiohttp waits this long and then aborts any open responses.
 CUT_S: Final = 0.5
 
 

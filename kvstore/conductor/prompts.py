@@ -36,24 +36,21 @@ from kvstore.types import KEY_BYTES
 
 # A prompt above this size is not tokenised, because it exceeds the context length of most models.
 PROMPT_BYTES_MAX: Final = 4 << 20
-# Stop calling /tokenize after this many timeouts, because the prompt itself may be the cause.
+# A bad prompt could make /tokenize time out on every engine, so give up after this many timeouts.
 TOKENIZERS_MAX: Final = 2
-# One prompt may fill at most 1/8 of the conductor's block index, to leave room for other prompts.
+# The conductor remembers a limited number of blocks. One prompt may use at most 1/8 of that limit.
 MEMORY_SHARES: Final = 8
 
 
 class PromptReader:
-    """Tokenises each request's prompt, and finds the nodes that store its blocks.
-
-    Finding the nodes needs a master. If one is configured, the proxy sets `holders` to query it.
-    """
+    """Tokenises each request's prompt, and asks the master (if any) where its blocks are stored."""
 
     def __init__(self, fleet: Fleet, relay: Relay, options: ServeOptions) -> None:
         self._fleet, self._relay = fleet, relay
         self._spec = BlockSpec("proxy", block_tokens=options.block_tokens, block_bytes=None)
         self._keys_max = max(1, options.remembered_blocks // MEMORY_SHARES)
         self._turns = count()  # Tokenising is spread over the engines round-robin.
-        self.holders: Holders | None = None
+        self.holders: Holders | None = None  # The proxy sets this if a master is configured.
 
     async def read(
         self, request: web.Request, body: Body, engines: Sequence[Engine], failures: FailedAttempts
@@ -77,7 +74,7 @@ class PromptReader:
         adapted = next(filter(None, (each.adapter_of(model) for each in engines)), "")
         listed = any(model in (each.models or ()) for each in engines)
         held = Held()
-        # With a cache salt or LoRA, only the engine knows the block keys, so do not ask the master.
+        # Skip the lookup for salted and LoRA requests, whose keys only the engine can compute.
         if self.holders is not None and counted and not salt and not adapted:
             held = await self.holders.find([each.identity for each in engines], counted)
         return ParsedPrompt(
@@ -128,6 +125,6 @@ class PromptReader:
                 if tokens is not None:
                     return tokens
                 trouble = f"{engine.url} does not tokenise"
-                break  # Other engines would most likely reject the prompt too.
+                break  # If one engine rejects the prompt, the others would probably do the same.
         self._relay.explain(f"{trouble}: tokens are estimated from the text")
         return None

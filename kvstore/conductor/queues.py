@@ -15,11 +15,11 @@ from typing import Final
 from kvstore.conductor.cost import CostModel
 from kvstore.conductor.learn import Learner, prefill_terms
 
-# An engine gets at least this many seconds to send a first token before it counts as stalled.
+# An engine may be considered stalled only after its first token has taken this many seconds.
 LATE_S: Final = 30.0
-# An engine gets at least 10 times the predicted TTFT before it counts as stalled.
+# An engine may be considered stalled only after 10 times the predicted TTFT has passed.
 LATE_TIMES: Final = 10.0
-# Two prefills count as one batch if they finish close together (within 5% of the prefill time).
+# Prefills count as one batch if their end times differ by at most 5% of the prefill time.
 BURST: Final = 0.05
 # Each measurement of the time between tokens is an average over at least this many tokens.
 STEPS: Final = 16
@@ -44,7 +44,7 @@ class Flight:
     # `generated` is the number of output tokens, read from the `usage` of a non-streamed response.
     generated: int | None = None
     alone: bool = True  # `alone` stays True while no other request overlaps this one at the engine.
-    # `steps` counts the tokens that have arrived since the decode speed was last measured.
+    # `steps` is the number of decode steps since the decode speed was last measured.
     steps: int = 0
     stepped_s: float = 0.0
 
@@ -64,7 +64,7 @@ class Queue:
         # These fields count the requests that other clients have sent directly to the engine.
         self.others_running = self.others_waiting = 0
         self._last_s = 0.0  # `_last_s` is the time when the most recent prefill finished.
-        # Prefill timings are unreliable until `_unseen_s`, because the engine also had other work.
+        # Prefill timings from before this time are discarded, because other work distorted them.
         self._unseen_s = -1.0
         self._burst: _Burst | None = None
 
@@ -77,10 +77,9 @@ class Queue:
             self._unseen_s = max(self._unseen_s, flight.due_s)
 
     def report(self, running: int, waiting: int, ours: int) -> None:
-        """Works out how many of the engine's requests have bypassed this conductor.
+        """Records how many requests other clients have sent directly to the engine.
 
-        The engine reports its total running and waiting requests. The `ours` argument is how many
-        of those came from this conductor.
+        `running` and `waiting` are the engine's totals. This conductor's share is `ours`.
         """
         others = max(0, running + waiting - ours)
         self.others_waiting = min(waiting, others)
@@ -103,7 +102,7 @@ class Queue:
             self._burst = _Burst(flight.learner, max(sent_s, self._last_s))
         self._burst.terms.append(prefill_terms(flight.tokens, flight.cached, flight.copied))
         self._last_s = now
-        # Downloading media inflates the TTFT, so do not use this measurement for predictions.
+        # The TTFT of a media request includes a download, so it is useless for predictions.
         if flight.has_media:
             self._unseen_s = max(self._unseen_s, now)
         if not self._waiting(now):
@@ -153,7 +152,7 @@ class Queue:
         queue_s = cost.step(requests, self._contexts()) - cost.step(0, 0)
         if waiting := self._waiting(now):
             work_s = sum(cost.prefill(each.tokens, each.cached) for each in waiting)
-            # Prefills may be overdue. If they are 2 s late, guess that they need another 2 s.
+            # A prefill that is already 2 s late is assumed to need another 2 s, hence the abs().
             queue_s += abs(work_s - (now - max(waiting[0].sent_s, self._last_s)))
         return queue_s + self.others_waiting * usual_s
 

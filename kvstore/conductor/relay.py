@@ -23,7 +23,7 @@ from kvstore.daemon.log import Log
 
 # `NUMBER` is the current request's sequence number, which starts each line of `--explain` output.
 NUMBER: Final = ContextVar("NUMBER", default=0)
-# These failures affect the engine's health immediately. Other failures may be the request's fault.
+# These failures count against the engine at once. Other kinds might be caused by a bad request.
 EVENTS: Final = {
     Failure.UNREACHABLE: Event.NO_ANSWER,
     Failure.DISCONNECTED: Event.NO_ANSWER,
@@ -45,7 +45,7 @@ class Relay:
     ) -> Page:
         """Sends a request to an engine, and returns the whole response. Raises EngineFailed.
 
-        To allow failover when the engine goes to sleep, set `recall_for` to the model name.
+        If `recall_for` names a model, the request can fail over when the engine goes to sleep.
         """
         async with AsyncExitStack() as stack:
             upstream, first = await engine.endpoint.begin(stack, request, body, recall_for)
@@ -66,8 +66,8 @@ class Relay:
     ) -> web.StreamResponse:
         """Sends a request to an engine, and streams the response to the client.
 
-        The `on_piece` callback can rewrite each chunk of a successful response. It gets b"" at the
-        end. EngineFailed is raised only before streaming begins.
+        Each chunk of a successful response passes through `on_piece`, followed by a final b"".
+        Raises EngineFailed if the engine fails before streaming begins.
         """
         async with AsyncExitStack() as stack:
             upstream, first = await engine.endpoint.begin(stack, request, body, recall_for)
@@ -76,7 +76,7 @@ class Relay:
             )
             if upstream.status >= 400 or first_error(first) is not None:
                 on_piece = bytes
-            # A request without a body does not run the model, so it says little about health.
+            # Only requests with a body run the model, so only they show that the engine is healthy.
             elif body:
                 engine.health.count_answer()
                 self._blame(failures)

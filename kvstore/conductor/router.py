@@ -13,8 +13,8 @@ from typing import Final
 
 from kvstore.conductor.cost import CostModel
 
-# By default, a peer's cached prefix is copied only if it is over twice as long as the local prefix.
-# The threshold for copying a prefix matters little: values of 1 to 8 perform within a few percent.
+# An instance copies a peer's cached prefix if that would more than double its cache hit.
+# Balancing thresholds from 1 to 8 all perform within a few percent of each other.
 BALANCING_THRESHOLD: Final = 2.0
 ROUTERS: Final = ("random", "load_balancing", "cache_aware", "kvcache_centric")
 
@@ -34,7 +34,7 @@ class Route:
     """Describes how one instance would prefill a prompt, and the predicted TTFT."""
 
     instance: int
-    # `cached_blocks` counts both local cache hits and blocks copied from another instance.
+    # `cached_blocks` is the length of the cache hit, including any blocks copied from a peer.
     cached_blocks: int
     # `source` is the instance to copy the cached prefix from, or None if no copy is needed.
     source: int | None
@@ -65,10 +65,7 @@ def route(
     balancing_threshold: float = BALANCING_THRESHOLD,
     rng: random.Random,
 ) -> Route:
-    """Picks the instance that will prefill a prompt, using the routing policy named by `router`.
-
-    See the `expect` function for the meaning of `balancing_threshold`.
-    """
+    """Picks the instance that will prefill a prompt. `router` names the routing policy."""
     if router == "random":
         chosen = rng.randrange(len(candidates))
         return _local(prompt, candidates, cost, chosen)
@@ -88,8 +85,8 @@ def expect(
 ) -> list[Route]:
     """Predicts the cache hits and TTFT of the prompt on each candidate instance.
 
-    The kvcache_centric policy spreads popular prefixes by copying them between instances. The
-    remote prefix must be over `balancing_threshold` times as long as the local prefix.
+    With the kvcache_centric policy, an instance may first copy a longer prefix from a peer. It does
+    so if its hit would grow by a factor of more than `balancing_threshold`.
     """
     if router == "kvcache_centric":
         return _kvcache_centric(prompt, candidates, cost, balancing_threshold)

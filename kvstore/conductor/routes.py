@@ -14,7 +14,7 @@ MESSAGES: Final = "/v1/messages"
 # These endpoints support cache-aware routing and prefill/decode disaggregation.
 SCHEDULED: Final = ("/v1/completions", "/v1/chat/completions", RESPONSES, MESSAGES)
 
-# Keep these prefill-only requests away from decode engines, because a prefill stalls decoding.
+# These routes only run a prefill. They avoid decode engines, where a prefill would stall decoding.
 PREFILL_ONLY: Final = (
     "/classify",
     "/encode",

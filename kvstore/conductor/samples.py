@@ -100,7 +100,7 @@ def _names(lines: list[str], index: int, separator: str) -> list[str]:
 def _find_header(file: Path, lines: list[str], columns: Sequence[str]) -> tuple[str, int]:
     """Returns the CSV separator and the index of the header line.
 
-    A header that is commented out with `#` is used only if the file has no other.
+    The header may be commented out with `#`, but an uncommented header is preferred.
     """
     nearest, missing, commented = 0, list(columns), None
     for index, line in enumerate(lines):
@@ -180,7 +180,7 @@ def _check_split_seconds(seconds: list[_Cell], lines: list[str]) -> None:
 
 
 def _readings(text: str) -> list[str]:
-    """Tries to parse `text` with "." and with "," as the decimal mark. Returns those that work."""
+    """Returns the decimal marks ("." or ",") with which `text` is a valid number."""
     return [mark for mark, form in _NUMBERS.items() if form.fullmatch(text)]
 
 
@@ -190,7 +190,7 @@ def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
         for cell in row:
             if len(readings := _readings(cell.text)) == 1:
                 proofs.setdefault(readings[0], cell)
-        # No sample takes 1000 s, so the comma in a time such as "1,250" must be a decimal comma.
+        # A time such as "1,250" must mean 1.25 s, because 1250 s is too long for a sample.
         if _EITHER_WAY.fullmatch(row[-1].text):
             proofs.setdefault(row[-1].text[-4], row[-1])
     if len(proofs) > 1:
@@ -202,7 +202,7 @@ def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
     mark = next(iter(proofs), "." if separator == "," else "")
     for cell in (cell for row in rows for cell in row[:-1] if _EITHER_WAY.fullmatch(cell.text)):
         whole, fraction = cell.text[:-4], cell.text[-3:]
-        # A count such as "1.024" could mean either 1024 or about 1, so ask the user to rewrite it.
+        # A count such as "1.024" is rejected if the meaning of its dot is in doubt.
         if not mark or (cell.text[-4] == mark and fraction != "000"):
             raise cell.refuse(
                 f"{cell.text} is ambiguous; write {whole}{fraction} or "

@@ -36,10 +36,10 @@ class Identity:
 
     namespace: bytes
     node: str  # `node` is the address of the engine's local store node.
-    host: str  # If the engine reports no node address, its local nodes are found by `host`.
-    # Each KV cache group is (index, block size, TP shards). Lookups start with the first group.
+    host: str  # If `node` is empty, the conductor looks for store nodes on this host.
+    # `groups` has an (index, block size, TP shards) tuple per KV cache group, in lookup order.
     groups: tuple[tuple[int, int, int], ...]  # This is empty for an ordinary single-group model.
-    # The engine can also read these namespaces, which hold KV from other pipeline-parallel layouts.
+    # Engines with different pipeline stages save to these namespaces. This engine can read them.
     other_splits: tuple[bytes, ...] = ()
 
     @property

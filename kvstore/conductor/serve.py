@@ -68,7 +68,7 @@ class Proxy:
         self._options, self._log, self._clock = options, log, clock
         conductor = Conductor(
             ConductorOptions(
-                prefill_instances=1,  # More instances are added as engines are discovered.
+                prefill_instances=1,  # This count grows as engines are discovered.
                 decode_instances=1,
                 router=options.router,
                 admission=options.admission,
@@ -97,7 +97,7 @@ class Proxy:
         for path in SCHEDULED:
             self.app.router.add_post(path, self._generate)
         for path in BROADCAST:
-            # In SGLang, even a GET can change the engine's state, so broadcast GETs too.
+            # GET is included because some of SGLang's GET routes change the engine's state.
             for method in ("POST", "PUT", "DELETE", "GET"):
                 self.app.router.add_route(method, path, self._broadcast)
         self.app.router.add_get("/v1/models", self._models)
@@ -178,7 +178,7 @@ class Proxy:
         try:
             try:
                 context = await self._read(request, text, on_first_bytes)
-            except (ValueError, RecursionError) as error:  # This also catches InvalidArgument.
+            except (ValueError, RecursionError) as error:  # InvalidArgument is a ValueError.
                 return error_answer(400, f"invalid request body: {error}")
             return await self._dispatcher.serve(context)
         except asyncio.CancelledError:  # The client disconnected, or the proxy is shutting down.
@@ -217,14 +217,12 @@ class Proxy:
             self._responses.popitem(last=False)
 
     async def _holding(self, request: web.Request, response: object) -> list[Engine]:
-        """Finds the engine that stores a response. Returns [engine], or [] if there is none.
-
-        An unknown response id may come from another conductor, so all engines are asked for it.
-        """
+        """Finds the engine that stores a response. Returns [engine], or [] if there is none."""
         if not response or not isinstance(response, str):
             return []
         if (known := self._responses.get(response)) is not None and known.listed:
             return [known]
+        # The response may have been created through another conductor, so ask every engine.
         engines, path = self.fleet.engines, f"{RESPONSES}/{quote(response, safe='')}"
         asked = [each.endpoint.get(path, credentials_of(request)) for each in engines]
         answers = zip(engines, await asyncio.gather(*asked), strict=True)
@@ -239,7 +237,7 @@ class Proxy:
         pages = [page for page in pages if page.status == 200]
         lists = [read_models(page.body) for page in pages]
         if not any(each is not None for each in lists):
-            # Every engine failed. Forward the request so that the client sees an engine's error.
+            # No engine returned a model list. Let one engine answer, so the client sees its error.
             return await self._pass_on(request)
         cards = {name: card for each in lists for name, card in (each or {}).items()}
         joined = {"object": "list", "data": list(cards.values())}
@@ -269,10 +267,9 @@ class Proxy:
         return self._relay.give_up(request, failures)
 
     async def _able(self, request: web.Request, body: bytes) -> tuple[Sequence[Engine], str | None]:
-        """Returns the engines that can serve a request, and the model that the request names.
+        """Returns the engines that can serve a request, and the name of the requested model.
 
-        A request to /v1/responses/ID must go to the engine that stores that response. In that case
-        only that engine is returned, and the model is None.
+        A stored response can be served by only one engine. The result is then ([engine], None).
         """
         model = ""
         if request.path.startswith(f"{RESPONSES}/"):

@@ -33,8 +33,8 @@ def usage_of(answer: Any) -> Usage | None:
 def counts_first_choice(body: dict[str, Any]) -> bool:
     """Returns whether vLLM will report an accurate number of cached tokens for this request.
 
-    With n > 1, only the first completion has an accurate count, because the others reuse its KV.
-    vLLM reports that count only when streaming.
+    The number is too high for a non-streamed request with n > 1. vLLM then reports the last
+    completion, which has reused the KV of the first.
     """
     return bool(body.get("stream")) or body.get("n") in (None, 1)
 
@@ -45,11 +45,8 @@ def _prompt_tokens(usage: Usage) -> int:
 
 
 def _corrections(decode: Usage, prefill: Usage) -> Usage:
-    """Returns the prefill engine's cached-token counts, which replace the decode engine's.
-
-    Returns an empty dict if the two engines saw different prompt lengths, which happens after a
-    server-side tool call.
-    """
+    """Returns the fields to overwrite in the decode engine's `usage`, with their correct values."""
+    # Correct nothing if the prompt has changed since prefill, as after a server-side tool call.
     if _prompt_tokens(decode) != _prompt_tokens(prefill):
         return {}
     if any(decode.get(name) is not None for name in _CACHE_SHARES):
@@ -58,14 +55,17 @@ def _corrections(decode: Usage, prefill: Usage) -> Usage:
     found = {}
     for name in _DETAILS:
         own, true = decode.get(name), prefill.get(name)
-        # Skip null token counts, because vLLM leaves them out of a streamed `usage` object.
+        # vLLM omits null counts from a streamed `usage` object, so omit them here as well.
         if isinstance(own, dict) and isinstance(true, dict):
             found[name] = own | {key: count for key, count in true.items() if count is not None}
     return found
 
 
 class UsageRewriter:
-    """Rewrites a decode engine's response to carry the prefill engine's cached-token counts."""
+    """Corrects the number of cached tokens in a decode engine's response.
+
+    The correct number comes from the prefill engine.
+    """
 
     def __init__(self, prefill: Usage, *, streamed: bool) -> None:
         self._prefill, self._streamed = prefill, streamed

@@ -62,8 +62,9 @@ def chart(
 ) -> str:
     """Returns an SVG chart of the series.
 
-    `marks` adds labelled vertical lines, and `names` are the legend entries. `references` gives
-    each series a baseline to compare it with.
+    marks: labelled vertical lines.
+    names: the entries of the legend.
+    references: one baseline for each series.
     """
     (width, height), top = size, TOP + (LEGEND if names else 0)
     span, floor = width - LEFT - RIGHT, height - BOTTOM

@@ -125,19 +125,18 @@ CAUSES: Final = {  # The causes are ordered from most to least severe.
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Describes one health problem. `subject` is the affected daemon's address, or "" for the whole
-    cluster.
+    """Describes one health problem.
 
-    A problem carries its own message text, so that an old CLI can display new kinds of problems.
+    It includes the text to display, so that an old CLI can show new kinds of problems.
     """
 
     cause: str
-    subject: str
+    subject: str  # `subject` is the affected daemon's address, or "" for the whole cluster.
     detail: str
     what: str
     cost: str
     remedy: str
-    for_s: float | None = None  # Only masters track how long a problem has lasted.
+    for_s: float | None = None  # `for_s` is how long the problem has lasted. Only masters set it.
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,8 +26,8 @@ class Log:
     def write_events(self, events: Iterable[tuple[str, str, Mapping[str, object]]]) -> None:
         """Logs a server's events. Routine events such as "session opened" are rate-limited.
 
-        This also logs how many events were suppressed, so call it regularly, even with no events.
-        It is not thread-safe.
+        Call this method regularly, even with an empty list, so that it can log the number of
+        suppressed events. It is not thread-safe.
         """
         if time.monotonic() - self._period_began_s >= SESSION_PERIOD_S:
             if (rest := self._session_lines - SESSION_LINES_MAX) > 0:

@@ -30,7 +30,7 @@ from kvstore.daemon.log import Log
 from kvstore.demand import TIERS, Demand
 from kvstore.errors import CannotListen
 
-# Most of these metric names are also field names in `Usage` or `Server.counts()`.
+# Most of these gauges export the field of the same name from `Usage` or `Server.counts()`.
 NODE_GAUGES: Final = {
     "pool_bytes": "Size of the DRAM pool",
     "capacity_bytes": "Bytes of the pool that are populated so far",
@@ -134,9 +134,7 @@ ENGINE_COUNTERS: Final = {
 def node_figures(
     values: Mapping[str, int], state: Mapping[str, Any] | None = None
 ) -> Iterator[Metric]:
-    """Yields a node's metrics. A node in a cluster also exports gauges from `state`, which is the
-    result of `Server.pool_state()`.
-    """
+    """Yields a node's metrics. In a cluster, pass `Server.pool_state()` as `state`."""
     wear = values["ssd_daily_bytes"] / max(1, values["ssd_capacity_bytes"])
     for name, words in NODE_GAUGES.items():
         value = wear if name == "ssd_drive_writes_per_day" else values[name]
@@ -194,8 +192,8 @@ def master_figures(
 ) -> Iterator[Metric]:
     """Yields a master's metrics about its nodes, its index and prefix lookups.
 
-    Each node object must have an `address` and the attributes named in MEMBER_GAUGES. `states` maps
-    a node's address to its values for POOL_GAUGES.
+    nodes: objects with an `address` and the attributes listed in MEMBER_GAUGES.
+    states: the values of POOL_GAUGES, keyed by node address.
     """
     members = list(nodes)
     for name, words in MEMBER_GAUGES.items():
@@ -244,10 +242,10 @@ def daemon_figures(
     bounds_ns: Sequence[int],
     latencies: Mapping[str, tuple[Sequence[int], float]],
 ) -> Iterator[Metric]:
-    """Yields the version and request latency metrics that both nodes and masters export.
+    """Yields a daemon's version metric and its histograms of request latency.
 
-    `latencies` maps each kind of request to its bucket counts and its total seconds. There is one
-    bucket for each of `bounds_ns`, plus an overflow bucket.
+    bounds_ns: the upper bounds of the buckets, without the final +Inf.
+    latencies: (bucket counts, total seconds) for each kind of request.
     """
     build = GaugeMetricFamily(f"kvstore_{daemon}_build_info", "Always 1", labels=["version"])
     build.add_metric([version], 1)
@@ -405,7 +403,7 @@ class _Figures(Collector):
 
 @dataclass(frozen=True, slots=True)
 class Private:
-    """Holds the callbacks for HTTP pages that need authorization because they show tenant names."""
+    """Holds the callbacks for HTTP pages that show tenant names. These pages need authorization."""
 
     allows: Callable[[str], bool]  # This callback checks a request's Authorization header.
     read: Callable[[], Iterable[Metric]]  # `read` returns the per-tenant metrics.

@@ -32,8 +32,8 @@ REFUSAL: Final = (
 class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no types
     """Authenticates every gRPC call except health checks.
 
-    If `loopback` is true, even local callers need an auth token. `generation_of(tenant)` returns
-    the tenant's number of token revocations, or None if it is not known yet.
+    Set `loopback` to authenticate callers on localhost as well as remote ones. The `generation_of`
+    callback returns how often a tenant's token has been revoked, or None if that is unknown.
     """
 
     def __init__(
@@ -44,8 +44,9 @@ class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no t
         self.refused = 0
 
     async def intercept_service(self, continuation: Callable[..., Any], details: Any) -> Any:
-        """Returns a handler that checks access and then calls the real one. The interceptor cannot
-        do the check itself, because gRPC gives the peer's address only to handlers.
+        """Wraps a gRPC handler in an access check.
+
+        The check needs the caller's address, which gRPC gives only to handlers.
         """
         handler = await continuation(details)
         if handler is None or details.method.startswith(HEALTH):

@@ -34,13 +34,13 @@ PINS: Final = "pins"
 _BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 # This entry of the scheduler's stats holds the labels of the vllm:kvstore_info metric.
 IDENTITY: Final = "identity"
-# An engine may also load KV from other namespaces. This entry of the stats lists them.
+# This entry of the stats lists the namespaces that an engine reads in addition to its own.
 OTHER_SPLITS: Final = "other_splits"
 _IDENTITY_LABELS: Final = ("namespace", "node", "host", "groups")
 
 
 class Stats(KVConnectorStats):
-    """The counters and transfer times since the last report, which vLLM logs every ten seconds."""
+    """Holds the connector's recent counts and transfer times. vLLM logs them every ten seconds."""
 
     def is_empty(self) -> bool:
         return not any(self.data.values())
@@ -68,14 +68,11 @@ class Stats(KVConnectorStats):
         return self
 
     def reduce(self) -> dict[str, int | float]:
-        """Summarizes the stats for vLLM's log line.
-
-        The transfer counts are prefixed with "kvstore", because the line does not name the
-        connector.
-        """
+        """Summarizes the stats for vLLM's log line."""
         line: dict[str, int | float] = {}
         for verb, moved in (("load", "loaded"), ("save", "saved")):
             if times := self.data.get(f"{verb}_seconds"):
+                # vLLM's log line does not name the connector, so put "kvstore" in this key.
                 line[f"kvstore_{verb}s"] = len(times)
                 line[f"{moved}_MiB"] = round(self.data.get(f"{moved}_bytes", 0) / (1 << 20), 2)
                 line[f"{verb}_mean_ms"] = round(1000 * sum(times) / len(times), 2)
@@ -110,7 +107,7 @@ class Metrics(KVConnectorPromMetrics):
             )
             for name, meaning in _OF_PINS.items()
         ]
-        # `_info_series` holds each engine's active Prometheus series for the info metrics.
+        # `_info_series` maps each engine to the info gauges and labels that it currently exports.
         self._info_series: dict[int, list[Any]] = {}
         self._counters = {}
         for name, meaning in _COUNTS.items():
@@ -155,7 +152,7 @@ class Metrics(KVConnectorPromMetrics):
             if (gauge, values) in series:
                 continue
             gauge.labels(*values).set(0)
-            # Remove old Prometheus series, so that they do not pile up with each weight update.
+            # Each weight update creates a new Prometheus series, so remove the old one.
             # With Ray or several API servers, Prometheus series cannot be removed, only set to 0.
             if hasattr(gauge, "remove") and "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
                 gauge.remove(*values)

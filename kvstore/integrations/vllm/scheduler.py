@@ -41,8 +41,8 @@ from kvstore.integrations.vllm.versions import WeightVersion
 from kvstore.keys import make_keys
 
 _log = init_logger("vllm.kvstore")
-_STALE_S: Final = 1.0  # A prefix match older than this is repeated before it is used.
-# A decode engine polls the store for prefilled blocks. These are its shortest and longest pauses.
+_STALE_S: Final = 1.0  # If a lookup's result is older than this, the store is asked again.
+# While a decode engine waits for KV, it polls the store at an interval within this range.
 _AGAIN_S: Final = (0.002, 0.05)
 _NO_ADAPTER: Final = "its LoRA adapter has changed, or cannot be read"
 
@@ -53,7 +53,7 @@ class _State(enum.Enum):
     AWAITING = enum.auto()  # The request waits for a prefill engine's blocks to reach the store.
     MATCHING = enum.auto()  # The request waits for its prefix lookup or its LoRA adapter's hash.
     STARTING = enum.auto()  # The prefix match is done, and the request waits for its first step.
-    RUNNING = enum.auto()  # The request is being computed, and its full blocks are saved.
+    RUNNING = enum.auto()  # vLLM is computing the request.
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class _Tracked:
     state: _State
     adapter: Adapter | None = None
     keys: kvstore.Keys | None = None  # `keys` has one key for each full block hashed so far.
-    # `tails` holds the keys of the partial blocks that the last prefix match looked up.
+    # `tails` holds the keys of partial blocks, which let a hit end in the middle of a block.
     tails: kvstore.Keys | None = None
     pending: hits.PendingHits | None = None
     match: hits.Hits | None = None
@@ -77,29 +77,28 @@ class _Tracked:
     # `on_disk` is the number of matched tokens that were on SSD at the first lookup.
     on_disk: int = 0
     asked_s: float = 0.0
-    # `asked_at` is the request's preemption count at the time of its last lookup.
+    # Each lookup copies `request.num_preemptions` here, so that a later preemption can be detected.
     asked_at: int = 0
-    # `loaded_at` is the request's preemption count at the time of its last load.
+    # Each load copies `request.num_preemptions` here, so that a later preemption can be detected.
     loaded_at: int = -1
-    # If true, the lookup was repeated because its result was too old. It is repeated only once.
+    # A lookup whose result has expired is retried once. This flag is true during that retry.
     renewed: bool = False
     local: int = 0  # `local` is the hit length in vLLM's own prefix cache.
     loaded: int = 0  # `loaded` is the token position at which the last load ended.
     # `loading` lists the destination pages of the request's last load.
     loading: Sequence[int] = ()
     saved: int = 0  # `saved` is the length of the prefix that is stored or being saved.
-    # `snapshot` is the position of the last recurrent (Mamba) state saved within the prompt.
+    # `snapshot` is the last position in the prompt for which a Mamba state has been saved.
     snapshot: int = 0
     last_state: int = 0  # `last_state` is the position of the most recently saved recurrent state.
-    # If true, the request's pages may hold KV from replaced weights or a replaced adapter.
+    # If true, the request's KV may be wrong, for example after a weight update, and is not saved.
     outdated: bool = False
 
     @property
     def has_keys(self) -> bool:
         """Returns whether the request's block keys can be computed.
 
-        With LoRA, the keys include a hash of the adapter. That hash is missing until the workers
-        report it, and is dropped if the adapter changes.
+        The keys of a LoRA request need an up-to-date hash of its adapter, which the workers supply.
         """
         return self.adapter is None or bool(self.adapter.digest)
 
@@ -123,7 +122,7 @@ class Scheduler:
         self._request_keys = RequestKeys(vllm_config)
         self._speculation = vllm_config.speculative_config
         self._has_draft = internals.draft_keeps_kv(vllm_config)
-        # With EAGLE, older vLLM releases drop the last block of a hit. `_lookahead` is then 1.
+        # This is how many blocks vLLM drops from each hit: 1 with EAGLE in older releases, else 0.
         self._lookahead = int(internals.draft_looks_ahead(vllm_config))
         parallel = vllm_config.parallel_config
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
@@ -150,7 +149,7 @@ class Scheduler:
         # If true, vLLM's own prefix cache may hold wrong KV, for example after a weight update.
         self._cache_outdated = False
         self._tracked: dict[str, _Tracked] = {}
-        # These requests are waiting for a lookup. If it finds blocks on SSD, they are prefetched.
+        # `_prefetch` will check whether these requests have blocks to prefetch from SSD.
         self._asked: dict[str, _Tracked] = {}
         self._prefetches = Prefetches(_log)
         # `_ended` lists finished requests with KV left to save: (request, block tables, end token).
@@ -166,7 +165,8 @@ class Scheduler:
         self._saves: dict[int, list[bool | None]] = {}
         self._save_failed = False  # If true, the most recently finished save failed.
         self._stats: Counter[str] = Counter()
-        self._introduced = False  # If true, the labels of vllm:kvstore_info are up to date.
+        # If true, the engine's current namespace has been published in its metrics.
+        self._introduced = False
         self._warnings = Throttle()
 
     # ---- matching and loading
@@ -233,7 +233,7 @@ class Scheduler:
             if adapter.digest is not None and awaits:
                 self._end_handover(tracked, _NO_ADAPTER)
             return None if adapter.digest is None else 0, False
-        # After a load, vLLM asks again for one of two reasons: a preemption or a failed load.
+        # vLLM repeats this call after a preemption or a failed load. Tell the two cases apart.
         failed = tracked.loaded_at == request.num_preemptions
         if not self._answered(tracked) or (awaits and self._waits(tracked, num_computed)):
             return None, False
@@ -252,7 +252,7 @@ class Scheduler:
         return (tokens - num_computed, not self._options.sync) if tokens else (0, False)
 
     def _trust_empty_cache(self) -> None:
-        """Starts trusting vLLM's prefix cache again once it is empty, as no stale KV can remain."""
+        """Clears the flags that mark vLLM's prefix cache as stale, if that cache is now empty."""
         in_doubt = self._cache_outdated or self._adapters.has_cached()
         if in_doubt and internals.pool_is_empty(self.block_pool):
             self._cache_outdated = False
@@ -261,18 +261,15 @@ class Scheduler:
     def _loadable_tokens(
         self, tracked: _Tracked, match: hits.Hits, request: Any, num_computed: int
     ) -> int:
-        """Returns the length of the longest stored prefix from which vLLM can resume, or 0.
-
-        In these cases, the hit must exclude the prompt's last token:
-
-        - With recurrent state, vLLM would apply that token twice.
-        - With a sliding window, the KV needed to recompute it may be gone.
-        - With synchronous loads, the step needs a token to compute.
-        - With a draft model, that token's KV depends on the next sampled token.
-        """
+        """Returns the length of the longest stored prefix from which vLLM can resume, or 0."""
+        # `whole` is true if the hit may include the prompt's last token, which vLLM recomputes.
+        # After a full hit, a Mamba layer would apply the last token to its state twice.
+        # After a full hit, a sliding-window layer may lack the KV to recompute the last token.
+        # A synchronous load must leave at least one token for its step to compute.
+        # A draft model cannot reuse the last token's KV, which depends on the next sampled token.
         whole = self.rules.is_plain and not (self._options.sync or self._has_draft)
         limit = tracked.limits.load_end(num_computed, request.num_tokens - (not whole))
-        # With unknown layer types, load only the prompt: decode KV may differ from prefill KV.
+        # Load only the prompt if this model might compute different KV in decode than in prefill.
         if not self.rules.saves_answers:
             limit = min(limit, request.num_prompt_tokens)
         tokens = tracked.saved
@@ -285,11 +282,11 @@ class Scheduler:
         return tokens
 
     def _distrusts_hits(self, tracked: _Tracked) -> bool:
-        """Returns whether a hit in vLLM's cache or in another connector may hold stale KV.
+        """Returns whether hits in vLLM's own cache or in other connectors may be stale.
 
-        KV is stale if the weights or the LoRA adapter have changed since it was computed. Other
-        connectors do not detect such changes.
+        A hit is stale if its KV was computed with old weights or an old LoRA adapter.
         """
+        # Other connectors do not notice when the weights or a LoRA adapter change.
         if self.weights.named and not self.alone:
             return True
         if tracked.adapter is not None and (
@@ -313,7 +310,7 @@ class Scheduler:
         return not tracked.renewed
 
     def _collect(self, tracked: _Tracked) -> bool:
-        """Collects the result of the pending match. Returns False if it is still in flight."""
+        """Collects the result of the request's lookup. Returns False if it is still running."""
         try:
             if tracked.pending is not None:
                 if not tracked.pending.done():
@@ -397,10 +394,7 @@ class Scheduler:
         return False
 
     def _end_handover(self, tracked: _Tracked, why: str) -> None:
-        """Stops waiting for a prefill engine's blocks.
-
-        `why` is empty if the blocks arrived. Otherwise it says what went wrong.
-        """
+        """Stops waiting for a prefill engine's blocks. `why` is the error, or "" on success."""
         tracked.state = _State.MATCHING
         self._stats.update(handovers=1, handovers_missed=int(bool(why)))
         if why and self._warnings.due("handover"):
@@ -408,7 +402,7 @@ class Scheduler:
 
     def _hit_most(self, request: Any) -> int:
         """Returns the longest possible hit for the request's prompt, in tokens."""
-        # vLLM always computes the last token. With EAGLE, vLLM before 0.35 computes a whole block.
+        # `left` is the number of tokens at the end of the prompt that vLLM must compute itself.
         left = self._unit if self._lookahead else 1
         return max(0, int(request.num_prompt_tokens) - left) // self.rules.step * self.rules.step
 
@@ -424,9 +418,9 @@ class Scheduler:
         return tracked.match.longest(limit=most, lookahead=self._lookahead)
 
     def _namespace(self) -> str:
-        """Returns an id for the namespace and weight version. Engines with this id share blocks.
+        """Returns an id that is equal for engines with the same namespace and weight version.
 
-        Returns "" if this engine's node is private or its weight version is unknown.
+        Returns "" if this engine cannot share its blocks with other engines.
         """
         store = self._link.store
         if store is None or self._options.private is not None:
@@ -467,19 +461,18 @@ class Scheduler:
         return load
 
     def disk_tokens(self, request: Any, num_tokens: int) -> int:
-        """Returns how many of the loaded tokens were on an SSD.
-
-        These are assumed to be the last tokens, because the end of a prefix moves to SSD first.
-        """
+        """Returns how many of the loaded tokens were on an SSD."""
+        # The end of a prefix moves to SSD first, so assume that the tokens on SSD come last.
         return min(num_tokens, self._tracked[request.request_id].on_disk)
 
     def end(self, request: Any, tables: Sequence[list[int]]) -> dict[str, Any] | None:
-        """Stops tracking a request, and returns `kv_transfer_params` for its decode engine, if any.
+        """Stops tracking a request. Returns `kv_transfer_params` for a decode engine, or None.
 
-        Its saves may still be running. The workers wait for them before vLLM reuses the pages.
+        vLLM may free the request's pages at once, because the workers finish saving a page before
+        it is reused.
         """
         tracked = self._tracked.pop(request.request_id, None)
-        # In a MultiConnector, skip the request's last save: another connector may reuse its pages.
+        # Another connector could reuse a finished request's pages, so save them only when `alone`.
         if tracked is not None and self.alone and (rest := self._unsaved_end(tracked)):
             self._ended.append((tracked, tables, rest))
         elif tracked is not None and tracked.adapter is not None:
@@ -503,11 +496,7 @@ class Scheduler:
         )
 
     def _unsaved_end(self, tracked: _Tracked) -> int:
-        """Returns the end position of a finished request's unsaved KV, or 0 if there is none.
-
-        The final recurrent state may be unsaved. The last block may be too, because a block has no
-        key until all its tokens are sampled.
-        """
+        """Returns the token position up to which a finished request still needs saving, or 0."""
         if not (self._writes and internals.keeps_answers() and tracked.state is _State.RUNNING):
             return 0
         request = tracked.request
@@ -515,6 +504,7 @@ class Scheduler:
             request.num_computed_tokens - request.num_in_flight_tokens, request.num_tokens
         )
         end = tracked.limits.save_end(computed) // self._unit * self._unit
+        # The last block may be unsaved, because it had no key until its last token was sampled.
         unsaved = end > tracked.saved or (self._has_state and end > tracked.last_state)
         return end if unsaved and end >= request.num_prompt_tokens else 0
 
@@ -602,7 +592,7 @@ class Scheduler:
         for tracked, tables, end in ended:
             if tracked.keys is not None and tracked.has_keys and not tracked.outdated:
                 self._plan_rest(plan, tracked, tables, end)
-            # It is safe to release the adapter now. The workers keep its hash until the next step.
+            # The workers release the adapter only in the next step, so this step's saves are safe.
             if tracked.adapter is not None:
                 self._adapters.end(tracked.adapter)
         plan.hands_over = self._hands_over
@@ -612,7 +602,7 @@ class Scheduler:
         """Records that this step computes the request, starting at the token `first`."""
         if tracked.adapter is not None:
             self._adapters.computes(tracked.adapter)
-        # Check again for stale KV, as vLLM may have found a new hit in its own prefix cache.
+        # While the request waited, it may have gained a stale hit in vLLM's own prefix cache.
         starts = tracked.state is _State.STARTING
         if starts and first > tracked.loaded and self._distrusts_hits(tracked):
             tracked.outdated = True
@@ -625,21 +615,20 @@ class Scheduler:
     def _report_prompt(self, tracked: _Tracked, first: int) -> None:
         """Tells the store how many prompt tokens were local hits, store hits and misses.
 
-        Another connector's hits count as local. Call this in the request's first step, after vLLM
-        has rolled back any failed load.
+        Call it in the request's first step. By then, vLLM has rolled back any failed load.
         """
         tracked.reported = True
         if (store := self._link.store) is not None:
             tokens = tracked.request.num_prompt_tokens
             cached = min(first, tokens)
             loaded = max(0, min(cached, tracked.loaded) - tracked.local)
+            # Hits from other connectors are counted as hits in vLLM's own cache.
             store._native.count_prompts(cached - loaded, loaded, tokens - cached)
 
     def _distrust_base_requests(self, names: Iterable[str]) -> None:
-        """Works around a bug in vLLM's CPU kernels, for batches that contain a LoRA request.
+        """Stops base-model requests from saving KV when they share a batch with a LoRA request.
 
-        The kernels may also apply the adapter to the batch's base-model requests. Their KV is then
-        wrong, so this method stops them from saving it.
+        vLLM's CPU kernels have a bug that can apply the LoRA adapter to those base-model requests.
         """
         for name in names:
             if (tracked := self._tracked.get(name)) is not None and tracked.adapter is None:
@@ -657,13 +646,13 @@ class Scheduler:
         The step computes the request's tokens [first, end).
         """
         name, unit = tracked.request.request_id, self._unit
-        # If vLLM recomputes saved tokens, assume that the store has lost them and save them again.
-        # After a full hit, vLLM recomputes one token. The `+ 1` keeps that from causing a save.
+        # Any block that vLLM recomputes is saved again, because the store has probably lost it.
+        # The `+ 1` ignores the single token that vLLM recomputes after a full hit.
         start = tracked.saved = min(tracked.saved, (first + 1) // unit * unit)
         offers = state.boundary_state_offloads.get(name, [])
         if tracked.limits.save_end(end) // unit * unit <= start and not offers:
             return
-        # The keys may stop short of `end`, because the newest token may not be known yet.
+        # `keyed` can be less than `end`, because a token cannot be hashed until it is sampled.
         keyed = self._extend_keys(tracked, max(end, *(tokens for _, _, tokens in offers), 0))
         keyed = self._save_end(tracked, keyed)
         tracked.saved = max(start, min(end, keyed) // unit * unit)
@@ -675,7 +664,7 @@ class Scheduler:
                 continue
             size, pages = group.block_tokens, tables[table]
             snapshots = [(page, tokens) for of, page, tokens in offers if of == table]
-            # If vLLM resumes from a recurrent state that the store lacks, save that state too.
+            # vLLM may have found a Mamba state in its own cache. Save it if the store lacks it.
             if start < first == tracked.local:
                 snapshots.append((pages[first // size - 1], first))
             for page, tokens in snapshots:
@@ -698,7 +687,7 @@ class Scheduler:
             self._add_save(plan, tracked, tokens, self._tail_spans(tables, tokens) + states)
 
     def _save_end(self, tracked: _Tracked, tokens: int) -> int:
-        """Returns how many of the request's first `tokens` tokens may be saved."""
+        """Caps `tokens` at the number of tokens that this request is allowed to save."""
         if not self.rules.saves_answers:
             tokens = min(tokens, tracked.request.num_prompt_tokens)
         return tracked.limits.save_end(tokens)
@@ -718,9 +707,9 @@ class Scheduler:
         return spans
 
     def _tail_spans(self, tables: Sequence[list[int]], tokens: int) -> list[kvstore.Span]:
-        """Returns the attention pages of the partial block that ends at position `tokens`.
+        """Returns the attention pages to save when a Mamba state is saved in the middle of a block.
 
-        A hit needs these pages to resume from the recurrent state at that position.
+        The pages cover that block from its start to the state's position, which is `tokens`.
         """
         spans: list[kvstore.Span] = []
         for number, (table, group) in enumerate(self._link.groups):
@@ -729,30 +718,27 @@ class Scheduler:
                 end, pages = tokens // group.block_tokens, tables[table]
                 spans += hits.spans_of(number, first, pages[first:end])
                 if tokens % group.block_tokens:
-                    # vLLM may append tokens to this page during the save. A hit ignores them.
-                    # The page's checksum stays valid, because it is computed from the copy.
+                    # vLLM may append tokens to the page during the save, but readers ignore those.
+                    # The checksum is computed after copying the page, so appends cannot break it.
                     spans += hits.spans_of(number, end, pages[end : end + 1])
         return spans
 
     def _is_snapshot(self, tracked: _Tracked, tokens: int, keyed: int) -> bool:
-        """Returns whether to save the recurrent state at position `tokens`.
+        """Returns whether the Mamba state at position `tokens` is worth saving for a later hit.
 
-        A later hit must be able to end there. `keyed` is the number of tokens hashed so far.
+        `keyed` is the number of tokens that have block keys so far.
         """
         if tokens % self._unit:
             keyed = self._save_end(tracked, len(tracked.tails or ()) * self.rules.step)
         if tokens % self.rules.step or tokens > keyed or tokens == tracked.loaded:
             return False
-        # Speculative decoding may leave rejected tokens in a state, so save only prompt states.
+        # With speculative decoding, Mamba states from decode steps may include rejected tokens.
         return self._speculation is None or tokens < tracked.request.num_prompt_tokens
 
     def _plan_rest(
         self, plan: Plan, tracked: _Tracked, tables: Sequence[list[int]], end: int
     ) -> None:
-        """Schedules the last save of a finished request, up to token position `end`.
-
-        The request has already freed its pages. Only those still in vLLM's prefix cache are saved.
-        """
+        """Schedules the last save of a finished request, up to token position `end`."""
         if self._save_end(tracked, self._extend_keys(tracked, end)) < end:
             return
         start, tracked.saved = min(tracked.saved, end), end
@@ -761,6 +747,7 @@ class Scheduler:
             if group.kind == "state":
                 block = end // group.block_tokens - 1
                 spans += hits.spans_of(number, block, tables[table][block : block + 1])
+        # The request has freed its pages, so save only the pages that vLLM still has in its cache.
         kept, fresh = list[kvstore.Span](), set(plan.fresh)
         for span in spans:
             size = self._link.groups[span.group][1].block_tokens
@@ -793,7 +780,8 @@ class Scheduler:
             keys = hits.with_tail(keys, tracked.tails[tail - 1 : tail], units * self._unit // size)
         node = tracked.handover.node or self._options.node
         ticket = tracked.adapter.ticket if tracked.adapter else 0
-        # In a MultiConnector, send KV to the decode engine only if the router has chosen kvstore.
+        # `_hands_over` asks the store to keep this engine's blocks for a decode engine to read.
+        # In a MultiConnector, kvstore handles prefill/decode transfers only if the router asks.
         self._hands_over |= tracked.handover.announces and (self.alone or tracked.handover.directed)
         return Move(tracked.request.request_id, keys, spans, node, ticket, tokens=tokens)
 
@@ -821,7 +809,7 @@ class Scheduler:
         if store is None or not (requests or pages):
             return
         for name, tracked in self._tracked.items():
-            # Skip a request that was preempted after its load, since it no longer owns the pages.
+            # A preempted request no longer owns the pages that it had loaded, so skip it.
             if tracked.loaded_at != tracked.request.num_preemptions:
                 continue
             failed = (

@@ -18,17 +18,17 @@ from kvstore.integrations.vllm import internals, variables
 class Settings:
     """Groups the fields of one vLLM config class by how they affect the KV.
 
-    Each attribute is a space-separated list of field names. The fields in `inert`, `tested` and
-    `reasoned` affect at most rounding, so engines need not agree on them.
+    Each attribute is a space-separated list of field names. Engines can share KV even if they
+    differ in the fields listed under `inert`, `tested` or `reasoned`.
     """
 
     # These settings are either part of the block keys already, or rejected by the connector.
-    # `keyed` also lists fields that hold another config class, such as `cache_config`.
+    # Nested config objects, such as `cache_config`, are listed under `keyed`.
     keyed: str
-    inert: str  # No code that computes KV reads these fields.
+    inert: str  # These settings play no part in computing KV.
     # A test verifies that each of these settings leaves the KV unchanged.
     tested: str = ""
-    # These fields cannot be tested on a CPU. Instead, a comment explains why each is harmless.
+    # These settings cannot be tested on a CPU. Each has a comment on why it is safe to ignore.
     reasoned: str = ""
     separating: str = ""  # Non-default values of these fields are hashed into the namespace.
 
@@ -44,8 +44,8 @@ SETTINGS: Final = {
         tested="compilation_config kv_transfer_config optimization_level performance_mode "
         "scheduler_config",
         reasoned=(
-            # These kernel and recurrent-state settings change the KV by rounding at most.
-            # A few MoE kernels change the KV. `_QUANTISING_MOE_BACKENDS` lists those exceptions.
+            # These kernel and Mamba settings cause only rounding differences in the KV.
+            # MoE kernels that quantise are handled separately: see `_QUANTISING_MOE_BACKENDS`.
             "additional_config kernel_config mamba_config "
             # These settings only affect how weights are kept and updated, so the KV is unchanged.
             "device_config engram_config offload_config weight_transfer_config "
@@ -65,10 +65,10 @@ SETTINGS: Final = {
         "sleep_mode_offload_cudagraph sleep_preserve_parameter_names spec_target_max_model_len "
         "tokenizer tokenizer_mode tokenizer_revision use_fp64_gumbel "
         "word_embeddings_untied_by_checkpoint",
-        # `max_model_len` and `generation_config` affect some models' KV. keys.py handles those.
+        # keys.py hashes `max_model_len` and `generation_config` for models whose KV they affect.
         tested="convert enable_prompt_embeds generation_config max_model_len "
         "override_generation_config pooler_config runner seed",
-        # CUDA graphs and cascade attention change the KV by rounding at most.
+        # CUDA graphs and cascade attention cause only rounding differences in the KV.
         reasoned="disable_cascade_attn enforce_eager",
     ),
     "CacheConfig": Settings(
@@ -85,7 +85,7 @@ SETTINGS: Final = {
         "user_specified_block_size user_specified_mamba_block_size",
         tested="enable_prefix_caching prefix_match_unit",
         # Fast prefill leaves the KV unchanged, because it only skips layers that write no KV.
-        # Fast prefill cannot affect EAGLE's KV, because vLLM refuses to combine the two.
+        # vLLM does not allow fast prefill with EAGLE, so EAGLE's KV is never affected.
         reasoned="kv_sharing_fast_prefill",
         separating="sliding_window_cache_dtype",
     ),
@@ -93,19 +93,19 @@ SETTINGS: Final = {
         keyed="hisparse_config indexer_kv_dtype",
         inert="",
         reasoned=(
-            # The attention kernel may change the page layout, but blocks.py already handles that.
+            # These settings select an attention kernel. blocks.py handles each kernel's layout.
             "backend backend_per_kind flash_attn_version flashinfer_paged_backend "
             "minimax_m3_msa_decode_backend mla_prefill_backend sparse_mla_force_mqa "
             "trtllm_ragged_backend use_trtllm_attention "
-            # Splitting work into tiles or among ranks changes the KV by rounding at most.
+            # These settings divide work among tiles or ranks, which only affects rounding.
             "flash_attn_max_num_splits_for_cuda_graph flex_attn_block_m flex_attn_block_n "
             "flex_attn_kv_block_size flex_attn_q_block_size indexer_decode_cp "
             "indexer_tp_shard_min_rows minimax_m3_indexer_cp sparse_mla_prefill_workspace_factor "
             "sparse_mla_shard_q sparse_mla_shard_q_min_tokens sparse_mla_shard_q_mode "
             "tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph "
-            # These settings cause only small numerical differences, as a different GPU would.
+            # These settings cause only small numerical differences, like those between GPU models.
             "disable_flashinfer_q_quantization indexer_logits_dtype indexer_sparse_logits "
-            # This flag can be ignored, because some backends quantise queries even without it.
+            # Engines need not agree on query quantisation, which already varies between backends.
             "use_prefill_query_quantization"
         ),
         separating="use_non_causal",

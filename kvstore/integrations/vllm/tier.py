@@ -54,10 +54,10 @@ class _Tracked:
 
 
 class KvstoreTier(_Base):
-    """Implements vLLM's `SecondaryTierManager`. `given` is its entry in `secondary_tiers`."""
+    """Implements vLLM's `SecondaryTierManager`. The keyword arguments are the user's options."""
 
     medium = _vllm.Medium.STORAGE
-    # The hit source is unspecified because a chunk may come from either DRAM or SSD.
+    # vLLM labels hits by storage medium, but a hit in the store may come from either DRAM or SSD.
     cache_hit_source = _sources.EXTERNAL_UNSPECIFIED
 
     def __init__(self, *for_base: Any, **given: Any) -> None:
@@ -97,7 +97,7 @@ class KvstoreTier(_Base):
             capacities = self._capacities()
         store = self._options.connection.connect(spec)
         self._described = self._options.connection.describe(spec, facts)
-        # A hit needs all KV groups. LRU evicts them together, but the adaptive policy may not.
+        # A hit needs every KV group, so force LRU eviction, which keeps or evicts them together.
         if len(offloading.groups) > 1:
             store._native.evict_by_lru()
         rows = np.asarray(offloading.rows).view(np.uint8)
@@ -106,10 +106,7 @@ class KvstoreTier(_Base):
         self._warnings.compare(capacities)
 
     def _capacities(self) -> Capacities:
-        """Returns the sizes of the store and of vLLM's own cache, so that they can be compared.
-
-        vLLM has a GPU cache and a CPU cache, and the larger one counts.
-        """
+        """Returns the size of the store, and the size of vLLM's largest cache (GPU or CPU)."""
         groups, chunk_bytes = list(self._offloading.groups.values()), self.block_size_bytes
         on_gpu = self._offloading.kv_cache_config.num_blocks * groups[0].tokens_per_block
         return Capacities(
@@ -150,8 +147,8 @@ class KvstoreTier(_Base):
     def _salt_of(self, request: Any) -> bytes:
         """Returns the salt for a request's keys.
 
-        The salt adds two things that vLLM's block hashes omit: the weight version, and which prompt
-        positions hold embeddings instead of token ids.
+        vLLM's block hashes omit the weight version and the positions of prompt embeddings, so the
+        salt includes both.
         """
         if mask := request.prompt_is_token_ids:
             return self.weights.salt + hashlib.sha256(bytes(mask)).digest() + b"mask"
@@ -168,12 +165,9 @@ class KvstoreTier(_Base):
             tracked.outdated = True
 
     def _caches_are_empty(self) -> bool:
-        """Returns whether vLLM's GPU cache and CPU tier are both empty, so no stale KV remains.
-
-        Always returns False if the engine has another secondary tier or connector. Those keep their
-        KV when the prefix cache is reset.
-        """
+        """Returns whether all of vLLM's own caches are known to be empty."""
         empty = self._offloading.cpu_tier_is_empty(), internals.pool_is_empty(self._block_pool)
+        # Other tiers and connectors keep their KV after a reset, so they never count as empty.
         return self.alone and all(empty)
 
     # ---- lookup and load
@@ -181,21 +175,21 @@ class KvstoreTier(_Base):
     def on_new_request(self, req_context: Any) -> Any:
         """Asks vLLM to offload all of a request's chunks, not just the newly computed ones.
 
-        This restores chunks that the store has evicted. It costs little, because chunks that are
-        still stored are not transferred again.
+        The store may have evicted the older chunks. Offering them again is cheap, because only
+        missing chunks are transferred.
         """
         return _vllm.RequestContext(policy=_vllm.OffloadPolicy.REQUEST_LEVEL)
 
     def lookup(self, key: bytes, req_context: Any) -> Any:
         chunks, tracked = self._chunks, self._tracked.get(req_context.req_id)
-        # Report a miss for another engine's request, because that engine may have other weights.
+        # Unknown requests come from peer engines. A peer's weights may differ, so report a miss.
         if tracked is None:
             return _Lookup.MISS
         return _RESULTS[chunks.lookup(tracked.lookups, key)]
 
     def on_schedule_end(self, context: Any) -> None:
         self._chunks.flush()
-        # Forget a preempted request's lookups, because it may have saved more chunks since then.
+        # A preempted request needs new lookups, to find the chunks that it saved while running.
         for name in context.preempted_req_ids:
             if (tracked := self._tracked.get(name)) is not None:
                 tracked.lookups = Lookups(tracked.lookups.salt)
@@ -216,7 +210,7 @@ class KvstoreTier(_Base):
     def submit_store(self, job_metadata: Any) -> None:
         job, tracked = job_metadata, self._tracked[job_metadata.req_context.req_id]
         if tracked.outdated:
-            # vLLM has copied this request's KV to its CPU tier, so that tier may now be stale too.
+            # This request's KV may be stale, and vLLM has already copied it to the CPU tier.
             self._distrust_caches()
             self._warnings.say("outdated", self._why_outdated())
         # Skip the save if `max_offload_tokens` is malformed, which vLLM does not check.
@@ -235,10 +229,9 @@ class KvstoreTier(_Base):
         return f"{why} until reset_prefix_cache(reset_connector=True)"
 
     def _chains(self, job: Any, request: Any) -> list[Chain]:
-        """Splits a save job into sequences of consecutive chunks, separately for each KV group.
+        """Splits a save job into sequences of consecutive chunks.
 
-        The store must know the chunks' order, so that it can evict the end of a prompt first and
-        keep the prompt on one node.
+        The store keeps each sequence on one node, and evicts its last chunks first.
         """
         by_group: dict[int, dict[int, tuple[bytes, int]]] = defaultdict(dict)
         for key, row in zip(job.keys, job.chunk_ids.tolist(), strict=True):
@@ -277,9 +270,9 @@ class KvstoreTier(_Base):
 def _chains_of(
     group: Any, by_end: dict[int, tuple[bytes, int]], hashes: list[bytes]
 ) -> Iterator[Chain]:
-    """Yields a `Chain` for each run of consecutive chunks in one KV group.
+    """Splits the chunks of one KV group into consecutive sequences.
 
-    `by_end` maps a chunk's end position in tokens to (key, index in vLLM's CPU tier).
+    `by_end` holds each chunk's key and CPU slot, indexed by the token position where it ends.
     """
     size, step = group.tokens_per_chunk, group.hashes_per_chunk
     whole = runs_of(sorted(end // size - 1 for end in by_end if end % size == 0))
@@ -287,7 +280,7 @@ def _chains_of(
     # A partial chunk at the end of a prompt is saved separately from the full chunks.
     runs += [(end // size, [end]) for end in by_end if end % size]
     for first, ends in runs:
-        # With full attention, a chunk is useless without its prefix, so pass the prefix's keys too.
+        # A full-attention chunk depends on all earlier chunks, so tell the store their keys.
         before = hashes[step - 1 : first * step : step]
         if group.sliding_window_size_in_chunks is not None:
             before = []

@@ -62,10 +62,9 @@ def check_offloadable(vllm_config: Any, kv_cache_config: Any) -> None:
 def spec_of(
     vllm_config: Any, kv_cache_config: Any, offloading: Any, options: TierOptions, row_bytes: int
 ) -> tuple[kvstore.BlockSpec, dict[str, str]]:
-    """Returns the BlockSpec for vLLM's offloaded chunks, and a dict of the settings behind it.
+    """Returns the BlockSpec for vLLM's offloaded chunks, and the settings that were hashed into it.
 
-    `kvstore explain` compares these settings between engines. `offloading` is vLLM's
-    `OffloadingConfig`. May raise InvalidArgument.
+    `offloading` is vLLM's `OffloadingConfig`. May raise InvalidArgument.
     """
     facts = "\n".join(map(str, _layout_facts(vllm_config, kv_cache_config, offloading)))
     weights = with_variables(weights_of(vllm_config, options.weights))
@@ -85,8 +84,8 @@ def spec_of(
 def _layout_facts(vllm_config: Any, kv_cache_config: Any, offloading: Any) -> list[object]:
     """Returns everything that may affect a chunk's byte layout.
 
-    The attention backend matters, but only the workers know it. The vLLM version, GPU and attention
-    options are used instead, because they determine the backend.
+    The layout depends on the attention backend, which the scheduler does not know. So the result
+    lists what determines the backend: the vLLM version, the GPU and the attention options.
     """
     cache = vllm_config.cache_config
     literal = VLLM_TIER.is_literal(internals.version())

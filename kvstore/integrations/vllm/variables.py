@@ -11,7 +11,7 @@ from typing import Final
 
 from kvstore.integrations.releases import variable_names
 
-# These variables affect the KV, but only through settings that block keys already include.
+# Block keys already reflect the effects of these variables, so the variables need not be hashed.
 KEYED: Final = variable_names(
     "VLLM_",
     """
@@ -21,8 +21,8 @@ KEYED: Final = variable_names(
 )
 
 # Engines must agree on these variables to share KV.
-# Expert routing, quantisation, page layout and draft model inputs all change the stored KV.
-# BATCH_INVARIANT promises reproducible output. KV computed without it would break that promise.
+# These variables change expert routing, quantisation, the page layout or a draft model's inputs.
+# An engine with BATCH_INVARIANT would lose reproducibility if it loaded an ordinary engine's KV.
 SEPARATING: Final = variable_names(
     "VLLM_",
     """
@@ -36,7 +36,7 @@ SEPARATING: Final = variable_names(
     """,
 )
 
-# With the values listed here, these variables only select a kernel, so the KV can be shared.
+# The values listed here only select a kernel, so they do not prevent engines from sharing KV.
 NEUTRAL_VALUES: Final = {"VLLM_XPU_INC_WNA16_BACKEND": ("ark", "w4a16")}
 
 # These variables do not change the KV. They control things like paths, logging and kernel choice.

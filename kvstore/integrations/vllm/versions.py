@@ -39,10 +39,10 @@ def read_run(options: AdapterOptions) -> str:
 
 
 class WeightVersion:
-    """Holds the key salt for the current weights, and calls `on_change` whenever it changes.
+    """Holds a salt that gives each version of the weights its own block keys.
 
-    After a change, KV from running requests or from vLLM's own caches must not be saved, because it
-    was computed with the previous weights.
+    When the weights change, it calls `on_change`. Any KV that vLLM holds at that moment is stale
+    and must not be saved.
     """
 
     def __init__(self, run: str, *, fixed: bool, on_change: Callable[[], None]) -> None:
@@ -53,7 +53,7 @@ class WeightVersion:
         self.encoder_outdated = False
 
     def forget(self, why: str) -> None:
-        """Switches to a random key salt, so that KV from the previous weights no longer hits.
+        """Picks a random salt for block keys, so that lookups no longer find the old weights' KV.
 
         Does nothing if the "fixed_weights" option is set.
         """

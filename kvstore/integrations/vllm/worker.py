@@ -34,12 +34,12 @@ from kvstore.integrations.vllm.settings import separating_variables
 from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")
-# An idle step waits up to this long for a load to finish. Waiting longer would delay new requests.
+# An idle worker waits at most this long for a load to finish, so that new requests are not delayed.
 _IDLE_WAIT_S: Final = 0.005
 
 
 def _show_library_log() -> None:
-    """Sends kvstore's log to vLLM's handlers, so users see messages about page-locking memory."""
+    """Makes the kvstore library's log messages appear in vLLM's log."""
     library = logging.getLogger("kvstore")
     if not library.hasHandlers():
         library.handlers = list(logging.getLogger("vllm").handlers)
@@ -53,10 +53,10 @@ class Worker:
         self._config, self._options = vllm_config, options
         if current_platform.is_cpu():
             # vLLM's CPU attention uses AMX instructions, but does not enable them first.
-            # Without this call, attention could crash with SIGILL when a cache hit skips prefill.
+            # Enable AMX now, or a request that skips prefill could crash the worker with SIGILL.
             torch.cpu._init_amx()
         self._num_pages = kv_cache_config.num_blocks
-        # List the layers now, before vLLM adds the KV-sharing layers. Those have no KV to save.
+        # vLLM later adds layers that have no KV of their own, so take the list of layers now.
         self._layers = layers_by_spec(kv_cache_config)
         self._variables = separating_variables()
         self._groups: list[HeldGroup] = []
@@ -67,11 +67,11 @@ class Worker:
         self._store: kvstore.Store | None = None
         # The node's memory stays page-locked for GPU copies as long as this connection is open.
         self._probe: kvstore.Store | None = None
-        # `_pins` holds the page-locking totals that were last reported to the metrics.
+        # `_pins` holds the last reported statistics about page-locked memory.
         self._pins = (0, 0, 0)
         self._cache: kvstore.GroupCache | None = None
         # `_others` loads KV saved by engines that divide the model into different pipeline stages.
-        # Polling `_cache` also returns the finished loads of `_others`.
+        # Loads through `_others` report their completion to `_cache`, so only `_cache` is polled.
         self._others: list[tuple[kvstore.Store, kvstore.GroupCache]] = []
         self._report = Report([], [])
         # The loads of these requests have finished, whether or not they succeeded.
@@ -80,7 +80,7 @@ class Worker:
         self._failed_pages: set[int] = set()
         # These requests save nothing in this step, because their KV may be wrong.
         self._spoiled: set[str] = set()
-        # If the step began inside an `except` block, `_handled` is that block's exception.
+        # This is the exception that was already being handled when the step began, if any.
         self._handled: BaseException | None = None
         self._stats = Stats()
         self._warnings = Throttle()
@@ -89,14 +89,11 @@ class Worker:
         self.layers = StepLayers()
         self.adapters = WorkerAdapters()
         self._loading: list[Move] = []  # These loads run layer by layer in the current step.
-        # `_saving` maps each layer-wise save to None if it has started, or else to its error.
+        # For each layer-wise save, `_saving` holds the error from starting it, or None on success.
         self._saving: dict[int, Exception | None] | None = None
 
     def register(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        """Records vLLM's KV tensors.
-
-        The worker connects to the store later, once the scheduler has sent it the namespace.
-        """
+        """Records vLLM's KV tensors. Connecting must wait for the scheduler to send a namespace."""
         replicas = functools.cache(internals.head_replicas)
         for table, form, names in self._layers:
             layers = {name: kv_caches[name] for name in names}
@@ -105,10 +102,8 @@ class Worker:
             self._views.append(views)
 
     def pin(self) -> None:
-        """Page-locks the local node's memory during startup, so that the GPU can copy directly.
-
-        Skips the engine's private node, which starts later and allocates its memory on demand.
-        """
+        """Page-locks the local node's memory at startup, so that the GPU can access it directly."""
+        # If the engine runs its own node, that node has not started or allocated any memory yet.
         if self._options.private is None and self._groups:
             _show_library_log()
             form = self._groups[0].group.block_spec(get_tp_group().world_size)
@@ -131,7 +126,7 @@ class Worker:
         self.fence(plan.fresh)
 
     def pause(self) -> None:
-        """Waits for all transfers. While paused, vLLM may unmap or overwrite any page."""
+        """Waits for all transfers, because vLLM may unmap or overwrite any page during a pause."""
         self._queued.add(None, computes=False)
         self.fence(None)
 
@@ -161,10 +156,7 @@ class Worker:
             self._cache.fence(pages)
 
     def load(self, loads: list[Move]) -> None:
-        """Starts the step's loads.
-
-        With `"load": "sync"` it also waits for them, unless they run layer by layer.
-        """
+        """Starts the step's loads. Waits for them if they are synchronous and not layer-wise."""
         by_layer = self._loads_by_layer(loads)
         for move in loads:
             # The store is always open by the time the scheduler sends a load.
@@ -195,16 +187,13 @@ class Worker:
         self._spoiled = self._wait_for(loads) if waits else set()
 
     def _loads_by_layer(self, loads: list[Move]) -> bool:
-        """Returns whether the step's loads can run layer by layer.
-
-        The worker must have a single KV group. Also, every block must come from an engine with the
-        same tensor-parallel size and pipeline stages.
-        """
+        """Returns whether the step's loads can run layer by layer."""
         if not (self._options.layerwise and self._options.sync and loads and self.layers.hooked):
             return False
         assert self._store is not None
         size = GroupKeys(self._store.spec).own_size(0)
         writers = {writer for move in loads for span in move.spans for writer in span.writers}
+        # `own` is true if all blocks were saved with this engine's TP size and pipeline stages.
         own = writers <= {size} and not any(move.others for move in loads)
         return len(self._groups) == 1 and own
 
@@ -236,7 +225,7 @@ class Worker:
         return {move.request for move, count in zip(loads, lost, strict=True) if count}
 
     def save_layer(self, layer: str, saves: dict[int, Move]) -> None:
-        """Saves a layer that was just computed. The step's first layer also starts the saves."""
+        """Saves the KV of a layer that vLLM has just computed."""
         if not self._options.layerwise or self._cache is None:
             return
         if self._saving is None:
@@ -253,9 +242,9 @@ class Worker:
         return None
 
     def save(self, saves: dict[int, Move]) -> None:
-        """Starts the step's saves, or finishes them if they already began layer by layer.
+        """Saves the step's KV after the forward pass. In layer-wise mode, it completes the saves.
 
-        Each save is reported to the scheduler exactly once, even if it never started.
+        The scheduler gets exactly one result for each save, including skipped and failed ones.
         """
         self._end_layer_loads()
         refused = set()
@@ -282,7 +271,7 @@ class Worker:
                 self._stats.add("blocks_to_save", blocks)
             except Exception as error:  # A failed save only causes a cache miss later.
                 self._give_up("save", move, error)
-                # Wait for any parts of the failed save that have already started.
+                # Some transfers may have started before the error, so wait for them.
                 self.fence(move.pages())
                 self._stats.add("saves_failed", self._end_save(number, stored=False))
 
@@ -329,7 +318,7 @@ class Worker:
         """Returns the requests whose asynchronous load has finished, and the subset that failed."""
         if self._idle and self._cache is not None:
             self._cache.wait_for_load(_IDLE_WAIT_S)
-        # Wait at most once per step, so that vLLM's polls between steps never block.
+        # vLLM may call this method again between steps, and those calls must not block.
         self._idle = False
         self._drain()
         loaded, self._loaded = self._loaded, set()
