@@ -81,8 +81,8 @@ class NodeRefused(KvstoreError):
 
 
 class CannotListen(KvstoreError):
-    """A node cannot listen on its address: it is in use, needs privileges, or is an invalid
-    path.
+    """A node cannot open its listening socket. The address may be in use, require privileges, or be
+    an invalid path.
     """
 
 

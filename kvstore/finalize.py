@@ -13,8 +13,10 @@ from collections.abc import Callable
 
 
 class Finalizer:
-    """Runs the `end` callback exactly once: when the finalizer is called, when `owner` is
-    garbage-collected, or at exit. The callback must not hold a reference to `owner`.
+    """Runs a cleanup callback exactly once, like `weakref.finalize`.
+
+    The callback runs when `owner` is garbage-collected or the process exits. Call the finalizer to
+    run it sooner. The callback must not hold a reference to `owner`.
     """
 
     def __init__(self, owner: object, end: Callable[[], object]) -> None:
@@ -35,8 +37,8 @@ class Finalizer:
 class _AfterHandlers:
     """Runs the pending finalizers after all `atexit` handlers.
 
-    `atexit` holds the only instance of this class, and drops it after the last handler has run.
-    The finalizers therefore run in `__del__`.
+    After its last handler, `atexit` releases the objects that were registered with it. That
+    triggers this object's `__del__`, which does the work.
     """
 
     def __call__(self) -> None:

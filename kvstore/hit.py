@@ -59,7 +59,7 @@ class Match:
 
     @property
     def tokens(self) -> int:
-        """Returns the prefix length in tokens. This is meaningless for string keys."""
+        """Returns the prefix length in tokens, assuming that the keys came from token ids."""
         return self.blocks * self._spec.block_tokens
 
     # Hide __getattr__ from type checkers, so that they still flag misspelled attributes.
@@ -97,10 +97,12 @@ class Match:
 
 
 class Hit:
-    """A context manager that leases the blocks of a prefix match, so that they are safe to read.
-    If blocks were evicted since the lookup, the hit is shorter than the match.
+    """Holds a lease on the blocks that a lookup found, so that they are safe to read.
 
-    held: whether the lease stayed valid until `close`. It is None while the hit is open.
+    Use it as a context manager. It may have fewer blocks than the lookup reported, because blocks
+    can be evicted before the lease begins.
+
+    held: None at first. `close` sets it to True if the lease was still valid, and False otherwise.
     """
 
     __slots__ = ("_leases", "_lengths", "_spec", "_timeout_ns", "_views", "held")
@@ -129,10 +131,12 @@ class Hit:
         return list(self._lengths)
 
     def read(self, out: Any, *, first: int = 0) -> GetResult:
-        """Copies the leased blocks into `out`, starting at block `first`, and verifies checksums.
+        """Copies the leased blocks into `out`, and verifies their checksums.
 
-        `out` is a buffer or a list of buffers, as in `Store.get`. Copying stops when `out` is full.
-        Unused buffers keep their contents, and get the status MISS.
+        `out` is a buffer or a list of buffers, as in `Store.get`. Copying starts at the block with
+        index `first`, and stops when `out` is full. If there are more buffers than blocks, the
+        extra buffers are untouched and get the status MISS.
+
         Raises SpecMismatch or LeaseRevoked.
         """
         check_shape(self._spec, out)
@@ -170,10 +174,10 @@ class Hit:
         return GetResult(codes, nbytes)
 
     def views(self) -> list[list[memoryview]]:
-        """Returns a list of read-only, zero-copy memoryviews for each block.
+        """Gives read-only access to the blocks without copying them.
 
-        Most blocks have just one view. The blocks stay leased while any view is in use. Call
-        `verify` to check the data, because this method skips the checksums.
+        Each block is returned as a list of memoryviews, usually just one. The blocks stay leased
+        while any view is in use. This method does not verify checksums; call `verify` for that.
 
         Using a view in a forked child causes a segfault.
         Raises ViewsRefused over TCP or UCX, or if views would exceed `view_fraction` of the pool.
@@ -196,19 +200,19 @@ class Hit:
     def close(self) -> bool:
         """Releases the lease, and returns whether it was still valid.
 
-        Raises BufferError if an array made from a view is still alive. The lease then ends when
-        that array is dropped.
+        Raises BufferError if an array still points into the leased memory (see `views`). In that
+        case the lease lasts until the array is freed.
         """
         return self._leave(quiet=False)
 
     def _leave(self, *, quiet: bool) -> bool:
         for view in self._views:
-            # release() raises if an array still uses the view.
+            # A memoryview cannot be released while an array still points into it.
             with contextlib.suppress(BufferError):
                 view.release()
         self._views = []
         self.held = self._leases.release()
-        # The caller may still hold a slice of a view, which would keep its block leased.
+        # Check whether the caller still has any memoryviews, since they keep their blocks leased.
         alive = self._leases.num_exported()
         if alive and not quiet:
             raise BufferError(
@@ -248,8 +252,8 @@ class Writing:
         self.result: PutResult | None = None
 
     def part(self, part: int, blocks: Any) -> None:
-        """Writes one part of every block, skipping the blocks that are already cached. A part is a
-        byte range with its own checksum (see `BlockSpec.parts`).
+        """Writes one part of every block. A part is a byte range with its own checksum (see
+        `BlockSpec.parts`). Blocks that are already cached are skipped.
         """
         start, length = _part_range(self._spec, part, [self._length])
         self._write(start, length, blocks)
@@ -288,7 +292,7 @@ class Writing:
 
     def abort(self) -> None:
         """Aborts the put, so that nothing is stored."""
-        with contextlib.suppress(StoreClosed):  # Closing the store has already aborted the put.
+        with contextlib.suppress(StoreClosed):  # If the store is closed, there is nothing to abort.
             self._grants.abort()
         self._missing = set()
 

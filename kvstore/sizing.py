@@ -13,7 +13,7 @@ from typing import Final
 # NODE_BYTES is a node's fixed memory overhead, for Python, connections, buffers and so on.
 NODE_BYTES: Final = 1 << 30
 DISK_BYTES: Final = 512 << 20  # DISK_BYTES is the DRAM for one disk's read and write buffers.
-# MASTER_BYTES is a master's fixed memory overhead: Python, gRPC, connections and nodes' messages.
+# MASTER_BYTES is a master's fixed memory overhead, for Python, gRPC, connections and messages.
 MASTER_BYTES: Final = 512 << 20
 # A node or client needs RDMA_NIC_BYTES of memory per RDMA NIC, for the queues of two UCX workers.
 RDMA_NIC_BYTES: Final = 64 << 20
@@ -23,16 +23,16 @@ RDMA_PEER_BYTES: Final = 1 << 20  # Each RDMA peer costs RDMA_PEER_BYTES of host
 DRAM_SHARD_BYTES: Final = 300
 # During a warm restart, a node needs an extra MANIFEST_SHARD_BYTES per block and TP rank.
 MANIFEST_SHARD_BYTES: Final = 100
-# For each block on SSD, a node uses this much DRAM per TP rank: 200 bytes plus a margin for malloc.
+# Indexing a block on SSD takes 200 bytes of DRAM per TP rank. We add a margin for malloc.
 SSD_SHARD_BYTES: Final = 270
 CHECKSUM_BYTES: Final = 4
 
 # INDEX_BLOCK_BYTES is the memory that one block takes in the master's index.
 INDEX_BLOCK_BYTES: Final = 112
-# If a block has 3 or more locations, the master keeps them in a list, which has this overhead.
+# The master needs a list for each block with 3 or more locations. This is the list's overhead.
 LIST_BYTES: Final = 16
 LISTED_SHARD_BYTES: Final = 8
-# The adaptive eviction policy needs PLAN_BLOCK_BYTES per block, on a master or a standalone node.
+# Adaptive eviction adds this many bytes of metadata per block on a master or a standalone node.
 PLAN_BLOCK_BYTES: Final = 170
 
 PAGE_BYTES: Final = 4096
@@ -44,8 +44,8 @@ DRIVER_PAGE_BYTES: Final = 32
 
 @dataclass(frozen=True, slots=True)
 class BlockShape:
-    """The sizes of a block. Each tensor-parallel rank stores one shard of the block, with a
-    checksum for each layer's K and V.
+    """Describes a block for the memory estimates. A block has one shard per tensor-parallel rank.
+    `checksums` is the number of checksums in each shard.
     """
 
     shard_bytes: int
@@ -75,9 +75,7 @@ def dram_bookkeeping_bytes(shape: BlockShape, pool_bytes: int, *, kept: bool = T
 
 
 def ssd_bookkeeping_bytes(shape: BlockShape, ssd_bytes: int) -> int:
-    """Returns the DRAM that a node needs to index `ssd_bytes` of blocks on SSD. The estimate also
-    holds while the node starts up.
-    """
+    """Returns the DRAM that a node needs to index its blocks on SSD, including during startup."""
     return _on_ssd(shape, ssd_bytes) * (SSD_SHARD_BYTES + CHECKSUM_BYTES * shape.checksums)
 
 

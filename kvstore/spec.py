@@ -19,12 +19,12 @@ from kvstore.errors import InvalidArgument
 
 # A key is a 28-byte prefix hash, followed by 4 bytes for the rank and world size.
 CHAIN_BYTES: Final = 28
-FIELD_BYTES_MAX: Final = 1024  # FIELD_BYTES_MAX limits a salt, and each string of a BlockSpec.
+FIELD_BYTES_MAX: Final = 1024  # This is the maximum length of a salt or a BlockSpec string field.
 BLOCK_BYTES_MAX: Final = 1 << 40
 COUNT_MAX: Final = 1 << 20  # COUNT_MAX limits `layers`, `kv_heads`, `head_dim` and `block_tokens`.
 WORLD_SIZE_MAX: Final = (1 << 16) - 1  # The world size must fit in two bytes of the key.
 OPAQUE_PART_BYTES: Final = 1 << 20
-# Small KV heads share a checksum, so that each checksum covers at least this many bytes.
+# If a KV head has less than 2 KiB of data, it shares a checksum with adjacent heads where possible.
 PART_BYTES_MIN: Final = 2 << 10
 
 _DTYPES_BY_BYTES: Final = {
@@ -60,7 +60,7 @@ _ROOT_TAG: Final = b"kvstore.root.v1"
 OWN_NAMESPACE: Final = bytes(32)
 # Nodes and admin tools use these namespace ids for their own requests, never to store blocks.
 OWN_NAMESPACES: Final = (OWN_NAMESPACE, hashlib.sha256(b"look").digest())
-# Diagnostic tools store test blocks under these model names, which listings hide.
+# Diagnostic tools use these fake model names. Most reports hide them.
 DOCTOR_MODEL: Final = "kvstore doctor"
 CHECK_MODEL: Final = "kvstore connection check"
 OWN_MODELS: Final = (DOCTOR_MODEL, CHECK_MODEL)
@@ -71,15 +71,17 @@ _FROM_GEOMETRY: Final = -1
 class PartLayout:
     """Describes how a block is split into parts, each with its own checksum.
 
-    A part holds `heads` adjacent KV heads of one layer's K or V. Parts are ordered by layer, then K
-    before V, then head. A block of plain bytes has `heads=0`, and its last part may be shorter.
+    A part holds K or V data for one layer, and `heads` is the number of adjacent heads in it. The
+    parts are ordered by layer, then K before V, then head.
+
+    If the block is just plain bytes, `heads` is 0 and the last part may be shorter than the rest.
     """
 
     part_bytes: int
     heads: int
 
     def count(self, block_bytes: int) -> int:
-        """Returns the number of parts in a block of this size."""
+        """Returns how many checksummed parts a block has, given its size."""
         return -(-block_bytes // self.part_bytes)
 
 
@@ -87,7 +89,8 @@ class PartLayout:
 class BlockSpec:
     """Describes the model and layout of a store's KV blocks.
 
-    All fields except `rank` and `world_size` define the namespace: if one changes, no key matches.
+    Clients share a namespace, and thus cached blocks, only if their specs match. Only `rank` and
+    `world_size` may differ.
 
     model, adapter: the names of the model and of its LoRA adapter.
     weights: a fingerprint of the weights, so that a fine-tune of the same name does not match.
@@ -201,8 +204,8 @@ class BlockSpec:
     def parts(self) -> PartLayout:
         """Returns how a block is split into parts, each with its own checksum.
 
-        A part is normally one head of one layer's K or V. Small heads of the same K or V are
-        combined to reach 2 KiB where possible. A block of plain bytes has parts of 1 MiB.
+        A part normally holds the K or V data of one head in one layer. If that is under 2 KiB,
+        adjacent heads share a part. If the spec has no layers or heads, each part is 1 MiB.
         """
         if self.opaque:
             return PartLayout(OPAQUE_PART_BYTES, heads=0)
@@ -221,7 +224,7 @@ class BlockSpec:
         for number, name in enumerate(_RECORD_FIELDS, 1):
             value = getattr(self, name)
             if name == "block_bytes" and not self.opaque:
-                # Omit block_bytes, so that the namespace is the same at every TP size.
+                # Leave out the size of a rank's block, so that all TP sizes share one namespace.
                 value = b""
             elif value is None:
                 value = b"any"
@@ -239,7 +242,7 @@ class BlockSpec:
     @staticmethod
     def describe(record: bytes) -> dict[str, str]:
         """Parses a serialised BlockSpec, and returns its non-empty fields as text. Returns {} if
-        the bytes have another format.
+        `record` is not in a known format.
         """
         fields: dict[str, str] = {}
         rest = record.removeprefix(_RECORD_TAG)
@@ -259,8 +262,10 @@ class BlockSpec:
 
     @staticmethod
     def described(told: Mapping[str, str], world_size: int = 1) -> BlockSpec:
-        """Rebuilds a spec from the result of `describe`. The secret salt is not restored, so the
-        result has a different namespace if the original was salted.
+        """Rebuilds a spec from the output of `describe`.
+
+        That output hides the salt. A spec that had a salt therefore comes back without it, and with
+        a different namespace.
         """
         fields: dict[str, Any] = {
             name: int(text) if name in _NUMBERS else text

@@ -157,7 +157,7 @@ def connect(
     remote = Remote(address, spec, options)
     store = Store(spec, remote.native, options, address, remote=remote)
     if why := store.transport_reason:
-        # Warn if the node is on this host, because shared memory should have worked.
+        # A node on this host should be reachable through shared memory, so warn if it is not.
         log = _log.warning if transport == "auto" and address.startswith(_NEAR) else _log.info
         log("%s: transport %s: %s", address, store.transport, why)
     return store
@@ -167,7 +167,7 @@ class Watched(NamedTuple):
     """Holds the result of `Store.watch`."""
 
     tiers: npt.NDArray[np.uint8]  # Each key's tier is 0 (not on this host), 1 (DRAM) or 2 (SSD).
-    changed: Keys | None  # `changed` lists keys that changed tier. If it is None, recheck all keys.
+    changed: Keys | None  # These keys have changed tier. None means that any key may have changed.
 
 
 class Store:
@@ -200,8 +200,8 @@ class Store:
     def attach(self, spec: BlockSpec) -> Store:
         """Returns a second Store that uses the same cache for another model, adapter or tenant.
 
-        After `kvstore.open`, the stores share one memory pool, which lives until all are closed.
-        After `kvstore.connect`, the new store opens its own connection.
+        If the cache is in this process (`kvstore.open`), it lives until all its Stores are closed.
+        If it is remote (`kvstore.connect`), the new Store opens its own connection.
         """
         _check_spec(spec)
         if isinstance(self.options, ConnectOptions):
@@ -227,11 +227,11 @@ class Store:
     # ---- keys
 
     def keys(self, token_ids: TokenIds, *, salt: bytes = b"", extra: Extra | None = None) -> Keys:
-        """Returns the chained hashes of a prompt's full blocks.
+        """Returns one key for each full block of a prompt. The keys are chained hashes.
 
         salt: prompts with different salts share no blocks.
-        extra: for each block None, bytes or a list of bytes that its KV also depends on, such as an
-            image's digest.
+        extra: additional data that affects the KV, such as an image's digest. Give one entry per
+            block. An entry is bytes, a list of bytes, or None.
         """
         return make_keys(
             self.spec, token_ids, salt=salt, extra=extra, version=self._native.version()
@@ -243,9 +243,10 @@ class Store:
         return resolve_keys(self.spec, keys)
 
     def _stored(self, keys: KeysLike) -> npt.NDArray[np.uint8]:
-        """Returns the keys under which the blocks are stored.
+        """Translates this rank's keys into the keys that the store uses.
 
-        These may differ from `keys` when several TP ranks share one copy of a KV head.
+        They are usually the same. The exception is a KV head that several TP ranks share, because
+        it is stored only once.
         """
         array = self._resolve(keys)[0]
         return array if self._shared is None else self._shared.stored(array)
@@ -310,12 +311,14 @@ class Store:
         timeout: float | None = None,
         node: str = "",
     ) -> Writing:
-        """Starts a put whose data is supplied piece by piece:
-        `with store.writing(keys) as writing: writing.part(i, blocks)`.
+        """Starts a put that receives its data piece by piece.
 
-        Space is reserved now. All blocks become readable when the `with` statement ends. If its
-        body raises, nothing is stored. `block_bytes` is required if the spec has no block size.
-        `node` is as in `put`.
+        For example: `with store.writing(keys) as writing: writing.part(i, blocks)`.
+
+        This call reserves the space. The blocks become readable when the `with` statement ends. If
+        it ends with an exception, nothing is stored.
+
+        `block_bytes` is required if the spec has no block size. `node` is as in `put`.
         """
         array, version, texts = self._resolve(keys)
         skip_blocks = check_skip(skip_blocks, len(array))
@@ -330,10 +333,13 @@ class Store:
     # ---- get
 
     def match_prefix(self, keys: KeysLike, *, skip_blocks: int = 0, ranks: int = 1) -> Match:
-        """Looks up the longest cached prefix after `skip_blocks`, without changing the eviction
-        order. The blocks can still be evicted until `with match as hit` leases them.
+        """Finds the longest cached prefix of a prompt.
 
-        With `ranks=world_size`, a block counts only if the shards of all ranks are cached.
+        The lookup does not change the eviction order or protect the blocks. To lease them, use the
+        result in a `with` statement.
+
+        skip_blocks: the number of blocks to skip at the start of the prompt.
+        ranks: pass the world size to match only the blocks that are cached for every rank.
         """
         array, skip_blocks, ranks = self._matched(keys, skip_blocks, ranks)
         return self._match(array, skip_blocks, self._native.match(array, skip_blocks, ranks))
@@ -348,8 +354,9 @@ class Store:
         )
 
     def _count_lookup(self, keys: KeysLike, held: Sequence[bool], *, chain: bool) -> None:
-        """Adds the result of an `exists` call to the hit statistics. If `chain` is true, the keys
-        are treated as a prompt, so only the blocks before the first miss count as hits.
+        """Records a lookup in the hit statistics. `held` says which keys were found.
+
+        Pass `chain=True` if the keys form one prompt. Hits then count only up to the first miss.
         """
         array, most = self._resolve(keys)[0], _core.BATCH_BLOCKS_MAX
         codes = bytes(Status.OK if each else Status.MISS for each in held[:most])
@@ -358,10 +365,13 @@ class Store:
     def _name_prompt(
         self, keys: KeysLike, skip: int = 0, *, saved: bool = False, needs_tail: bool = False
     ) -> None:
-        """Reports a whole prompt to the adaptive eviction policy, without blocking. Some engines
-        need this because they look up only part of a prompt.
+        """Sends all of a prompt's keys to the adaptive eviction policy, without blocking.
 
-        saved: True if `keys[skip:]` extends an earlier prompt, as generated tokens do.
+        The policy normally learns about prompts from lookups, but some engines look up only part of
+        a prompt.
+
+        saved: True if the engine has appended blocks to an earlier prompt, for example by decoding.
+            The new blocks start at index `skip`.
         needs_tail: True if a hit needs the prompt's last blocks, as with a sliding window.
         """
         array = self._resolve(keys)[0][: _core.BATCH_BLOCKS_MAX]
@@ -475,11 +485,13 @@ class Store:
         return finished
 
     def register_paged(self, layers: Any) -> PagedCache:
-        """Registers an engine's paged KV cache, to save and load blocks by page number.
+        """Registers an engine's paged KV cache, so that you can save and load by page number.
 
-        Each layer is a tensor of shape (pages, 2, heads, tokens, head_dim), or a (K, V) pair of
-        tensors of shape (pages, heads, tokens, head_dim). The token axis may be split into (kernel
-        blocks, tokens). If the spec is opaque (has no layers), any shape (pages, ...) is accepted.
+        Each layer is a tensor of shape (pages, 2, heads, tokens, head_dim). Alternatively, it is a
+        (K, V) pair of tensors, each of shape (pages, heads, tokens, head_dim).
+
+        The token axis may be split into two axes: (kernel blocks, tokens). If the spec describes
+        blocks as plain bytes, any shape (pages, ...) is accepted.
 
         Raises InvalidArgument, SpecMismatch.
         """
@@ -489,20 +501,21 @@ class Store:
     # ---- KV groups
 
     def match_groups(self, keys: Keys) -> GroupMatch:
-        """Looks up a prompt for a model with several KV cache groups (a `GroupSpec`). Pass the keys
-        of the whole prompt.
+        """Finds the cached prefixes of a prompt when the model has several KV cache groups.
 
-        The result says which prefixes are cached for every group, rank and pipeline stage. Blocks
-        saved at another tensor-parallel size also match.
+        The store must use a `GroupSpec`. Pass the keys of the whole prompt. A prefix matches if it
+        is cached for every group, rank and pipeline stage. It may have been saved at a different
+        tensor-parallel size.
         """
         return self.match_groups_async(keys).wait()
 
     def match_groups_async(
         self, keys: Keys, *, again: bool = False, gaps: bool = False
     ) -> PendingMatch:
-        """Starts a `match_groups` in the background. Pass `again=True` when retrying a lookup, so
-        that the hit statistics do not count it twice. With `gaps=True`, the search continues past
-        missing blocks.
+        """Runs `match_groups` in the background.
+
+        again: pass True when you repeat a lookup, so that the statistics count it only once.
+        gaps: pass True to keep searching after the first missing block.
         """
         return self._matcher.start(self._resolve(keys)[0], again=again, gaps=gaps)
 
@@ -516,7 +529,8 @@ class Store:
         """Registers a paged KV cache whose pages are shared by several KV groups.
 
         layers: maps each KV group's number to its layers, in the form that `register_paged` takes.
-        beside: another store's cache over the same pages. `fence` and `drain` of either cover both.
+        beside: if another store has registered the same pages, pass its `GroupCache` here. Calling
+            `fence` or `drain` on one cache then applies to both.
 
         A pipeline stage that only loads blocks may pass None for the layers of other stages. Its
         own layers must then be consecutive, and all layers of the group must have the same size.
@@ -537,9 +551,10 @@ class Store:
         return np.frombuffer(self._native.exists(array), np.bool_)
 
     def watch(self, keys: KeysLike) -> Watched:
-        """Returns whether this host holds each block in DRAM, on SSD or not at all. The result also
-        lists the namespace's blocks that have changed tier since the last call. Call it from one
-        thread. It does not affect the eviction order.
+        """Reports where this host stores each block: in DRAM, on SSD, or nowhere.
+
+        The result includes a list of all blocks in the namespace that have moved since the last
+        call. Only one thread may use this method. The eviction order is not affected.
 
         Raises NodeUnavailable. A direct connection to a node older than 0.3 raises InvalidArgument.
         """
@@ -552,37 +567,40 @@ class Store:
         """
         removed = self._native.remove(self._stored(keys))
         if self._shared is not None:
-            # When TP ranks share a KV head, a block has two possible keys. Remove both.
+            # A KV head that TP ranks share may be stored under an alias key, so remove both keys.
             array = self._resolve(keys)[0]
             for other in (array, self._shared.aliases(array)):
                 self._native.remove(other)
         return removed
 
     def touch(self, keys: KeysLike) -> int:
-        """Marks a prompt's blocks as recently used, and returns how many are cached. The prompt's
-        last block will be evicted first, and its first block last.
+        """Marks a prompt's blocks as recently used, and returns how many are cached. Eviction will
+        start from the end of the prompt.
         """
         return self._native.touch(self._matched(keys, 0, 1)[0])
 
     def begin_handovers(self) -> None:
-        """Marks this client as a prefill engine. Only the "adaptive" eviction policy needs this.
+        """Tells the store that this client is a prefill engine, which hands KV to decode engines.
 
-        Each block that the client gets or puts is then protected from eviction. The protection ends
-        when a decode engine reads the block, or after a minute at most.
+        From now on, the store protects every block that this client gets or puts. The protection
+        lasts until a decode engine reads the block, or for a minute at most. Only the "adaptive"
+        eviction policy needs this call.
         """
         self._native.begin_handovers()
 
     def pin(self, keys: KeysLike, *, keep: bool = False, ttl_s: float | None = None) -> int:
-        """Protects blocks from eviction, and returns how many are cached.
+        """Protects blocks from eviction, and returns how many of them are cached.
 
-        Pins are reference-counted, up to 65,535 per block. A pin lasts until this client calls
-        `unpin`, is closed, dies or loses its TCP connection. With `keep=True`, the pin outlives
-        this client, and any client can release it.
+        A pin normally lasts until you call `unpin`. It ends early if this client closes, dies or
+        loses its TCP connection. Pins are reference-counted, up to 65,535 per block.
 
-        With `ttl_s`, the node ends the pin after that many seconds, even if this store is gone by
-        then. This store's `unpin` ends it earlier. Another timed pin by this store replaces it, so
-        one `unpin` is enough. A timed pin also ends with the node's process. Raises InvalidArgument
-        if the node is older than 0.5.
+        Pass `keep=True` for a persistent pin, which outlives this client. Any client can release
+        such a pin.
+
+        Pass `ttl_s` for a timed pin. The node ends it after that many seconds, even if this client
+        is gone by then. This client's `unpin` ends it earlier, and so does the exit of the node's
+        process. A second timed pin by this client replaces the first, so one `unpin` is enough.
+        Timed pins raise InvalidArgument if the node is older than 0.5.
         """
         if ttl_s is None:
             return self._native.pin(self._stored(keys), keep)
@@ -592,13 +610,13 @@ class Store:
         return self._native.pin_for(self._stored(keys), ttl_ns, False)
 
     def unpin(self, keys: KeysLike) -> int:
-        """Releases one pin on each block, and returns how many blocks had a pin to release.
+        """Releases one pin on each block, and returns the number of pins released.
 
-        It releases this client's own pin if there is one. Otherwise it releases the persistent pin
-        (`keep=True`), which any client may have set.
+        This client's own pins go first. If it has none, the call releases the block's persistent
+        pin (`keep=True`), no matter who set it.
 
-        If this client's pin was lost through a broken connection or another client's `remove`,
-        the matching `unpin` does nothing.
+        A client can lose a pin when its connection breaks or another client removes the block.
+        Releasing a lost pin does nothing.
         """
         return self._native.unpin(self._stored(keys))
 
@@ -606,18 +624,18 @@ class Store:
         """Loads blocks from the SSD tier into DRAM, as space allows. Returns how many of the keys
         are cached.
 
-        Pass `wait=False` to load in the background, for example while a request is queued.
-        Background loading pauses while a quarter of the node's DRAM holds unread prefetched blocks.
-        Nodes older than 0.5 ignore background prefetches.
+        Pass `wait=False` to load in the background, for example while a request is queued. Blocks
+        loaded this way may occupy at most a quarter of the node's DRAM until they are read. Further
+        loads wait for room. Nodes older than 0.5 ignore background prefetches.
         """
         prefetch = self._native.prefetch if wait else self._native.prefetch_later
         return prefetch(self._stored(keys))
 
     def replicate(self, keys: KeysLike, *, node: str = "", timeout: float | None = None) -> int:
-        """Copies blocks to other nodes, and returns how many blocks have the requested copies.
+        """Copies blocks to other nodes, and returns how many blocks are replicated as requested.
 
-        node: the destination's address. If it is omitted, the `replicas` option sets the number of
-            copies.
+        node: the address of the node to copy to. By default, the store chooses enough nodes to
+            satisfy its `replicas` option.
         timeout: how long to wait, in seconds. Unfinished copies continue in the background.
 
         Raises InvalidArgument (no cluster, no such node), NodeUnavailable.
@@ -644,8 +662,8 @@ class Store:
     def clear(self) -> int:
         """Removes all blocks of the namespace, and returns the namespace's new version number.
 
-        Puts in progress fail as STALE. An embedded store or a standalone node also rejects later
-        puts whose `Keys` were computed before this call.
+        Puts that are in progress fail with STALE. Recompute your `Keys` after this call, because an
+        embedded store or a standalone node rejects puts that use the old ones.
         """
         return self._native.clear()
 
@@ -661,16 +679,19 @@ class Store:
 
     @property
     def transport_reason(self) -> str:
-        """Returns why this client does not use shared memory, or "" if there is nothing to report.
+        """Returns diagnostic text about this client's transport, or "" if there is none.
 
-        With UCX, the text also names the transports that UCX chose, and says whether RDMA reads are
-        emulated. After the first GPU transfer, a "GPU: " section says how GPU buffers are copied.
+        The text explains why shared memory is not in use. With UCX, it lists the transports that
+        UCX chose, and says whether RDMA reads are emulated. After the first GPU transfer, it has a
+        "GPU: " section that says how GPU buffers are copied.
         """
         return self._native.reason()
 
     def paths(self) -> tuple[NetworkPath, ...]:
-        """Returns the state and traffic of each network path from a local NIC to a node's address.
-        A node with a single address is listed only if the store uses UCX or the `nics` option.
+        """Returns the state and traffic of each network path.
+
+        A path connects a local NIC to one address of a node. By default, only nodes with several
+        addresses are listed. Using UCX or the `nics` option lifts that restriction.
         """
         return tuple(NetworkPath(*path) for path in self._native.paths())
 
@@ -687,24 +708,26 @@ class Store:
         return Usage(**{field.name: counts.get(field.name, 0) for field in fields(Usage)})
 
     def demand(self) -> Demand:
-        """Returns the hit ratio, the misses by cause, and the estimated hit ratio at other
-        capacities. The statistics cover all namespaces, but a client with a tenant's token sees
-        only that tenant.
+        """Returns the cache's hit statistics.
+
+        They include the hit ratio, the causes of misses, and predicted hit ratios for other cache
+        sizes. They normally cover all namespaces. A client that uses a tenant's token sees only
+        that tenant's data.
         """
         return demand_of(self._native.demand())
 
     def audit(self) -> None:
         """Checks that the index, allocator, eviction policy and counters agree. Raises AuditFailed.
 
-        It is exact only while no other call is under way.
+        The check is reliable only while the store is idle.
         """
         problem = self._native.audit()
         if problem:
             raise AuditFailed(problem)
 
     def settle(self, timeout: float = 10.0) -> bool:
-        """Waits until the pool's memory is allocated and background eviction has reached its
-        free-space target.
+        """Waits for the store to finish allocating memory and evicting blocks in the background.
+        Returns False on timeout.
         """
         return self._native.settle(int(parse_seconds(timeout, "timeout", zero=True) * 1e9))
 

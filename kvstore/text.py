@@ -23,7 +23,7 @@ _MARKS: Final = (  # UTF-32 is tested first, because its byte-order mark begins 
 
 
 def encoding_of(start: bytes) -> str:
-    """Detects a file's encoding from its first bytes. The codec strips any byte-order mark."""
+    """Detects a file's encoding from its byte-order mark. The default is UTF-8."""
     return next((name for mark, name in _MARKS if start.startswith(mark)), "utf-8-sig")
 
 
@@ -58,7 +58,7 @@ def read_toml(path: Path) -> dict[str, Any]:
             f'{path} is no TOML: {error}; sizes and text need straight quotes (dram = "64GiB"), '
             "and numbers a decimal point"
         ) from None
-    except (ValueError, RecursionError) as error:  # Overlong numbers or deep nesting cause these.
+    except (ValueError, RecursionError) as error:  # A number is too long, or nesting is too deep.
         raise InvalidArgument(f"{path} is no TOML: {error}") from None
 
 

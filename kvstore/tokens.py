@@ -21,7 +21,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.spec import BlockSpec
 
 LOOK_S: Final = 1.0
-# To allow token rotation, a server with the token file FILE also accepts the token in FILE.also.
+# During token rotation, a server reads a second valid token from a file with this suffix.
 ALSO: Final = ".also"
 # A token shorter than this could be brute-forced offline from a recorded handshake.
 SAFE_BYTES_MIN: Final = 16
@@ -36,14 +36,16 @@ def check_tenant(name: object) -> str:
 
 
 def tenant_token(token: bytes, tenant: str, generation: int = 0) -> bytes:
-    """Derives a tenant's token from the cluster's `token`. `generation` counts the tenant's
-    revocations. Raises InvalidArgument.
+    """Derives a tenant's token from the cluster's token.
+
+    `generation` starts at 0, and goes up each time the tenant's token is revoked.
+    Raises InvalidArgument.
     """
     return _core.tenant_token(_of_cluster(token), check_tenant(tenant), generation)
 
 
 def tenant_in(token: bytes) -> str:
-    """Returns the tenant named in a token, without verifying it, or "" for a cluster token."""
+    """Reads the tenant name from a token, without verifying the token. A cluster token gives ""."""
     return _core.tenant_in(token).decode(errors="replace")
 
 
@@ -92,15 +94,16 @@ class Token:
     def tenant_of(
         self, authorization: str, generation_of: Callable[[str], int | None] = lambda _: 0
     ) -> str | None:
-        """Checks the token in an `authorization` header, and returns its tenant's name. Returns ""
-        for the cluster's token, and None for an invalid token.
+        """Verifies the token in an `authorization` header, and returns the tenant's name.
 
-        `generation_of(tenant)` must return how many times the tenant's token has been revoked. If
-        it returns None (unknown), the token is rejected.
+        The result is "" for the cluster's own token, and None for an invalid token.
+
+        The `generation_of` callback says how many times a tenant's token has been revoked. If the
+        callback does not know, it returns None, and verification fails.
         """
         given = authorization.encode(errors="replace")
         borne = given.removeprefix(b"Bearer ")
-        # `bearer` hex-encodes tokens that are not printable ASCII.
+        # A token that is not printable ASCII arrives hex-encoded.
         in_hex = re.fullmatch(rb"(?:[0-9a-f]{2})+", borne)
         tenant = tenant_in(bytes.fromhex(borne.decode()) if in_hex else borne)
         generation = generation_of(tenant) if tenant else 0
@@ -141,9 +144,7 @@ class _Watcher:
         self.forget()
 
     def forget(self) -> None:
-        """Resets the watcher to its initial state. A forked child calls this, because it does not
-        inherit the thread that rereads token files.
-        """
+        """Resets all state. This is needed after a fork, since the child has no watcher thread."""
         self._lock = threading.Lock()
         self._tokens: weakref.WeakSet[Token] = weakref.WeakSet()
         self._running = False

@@ -22,7 +22,7 @@ _Steps = Generator[Any, None, Any]
 # This process-wide set holds cancelled transfers that may still be using the caller's memory.
 _ending: set[Transfer[Any]] = set()
 os.register_at_fork(after_in_child=_ending.clear)
-# When an asyncio task runs a Transfer, the transfer's `__await__` generator is kept here.
+# This dict maps each asyncio task that runs a Transfer to the generator that does the waiting.
 _steps_by_task: weakref.WeakKeyDictionary[Any, _Steps] = weakref.WeakKeyDictionary()
 
 
@@ -76,8 +76,10 @@ class Transfer(Generic[T]):
         self._transfers.native.cancel(self._native)
 
     def wait(self, timeout: float | None = None) -> T:
-        """Returns the call's result, or raises its error. Raises TimeoutError after `timeout`
-        seconds, and the transfer then goes on. None waits without a limit.
+        """Waits for the transfer to finish, and returns its result or raises its error.
+
+        By default there is no time limit. If you pass `timeout` (in seconds) and it expires, this
+        method raises TimeoutError but the transfer keeps running.
         """
         nanos = _FOREVER_NS
         if timeout is not None:
@@ -106,12 +108,12 @@ class Transfer(Generic[T]):
                 self._finish = None
         buffers, self._buffers = self._buffers, None
         if buffers is not None:
-            buffers.release()  # Release the buffers outside the lock, as this may run finalizers.
+            buffers.release()  # `release()` may run finalizers, so call it outside the lock.
 
     def __await__(self) -> Generator[Any, None, T]:
         try:
             yield from self._until_done()
-        except GeneratorExit:  # The coroutine is being closed, so cleanup must block, not yield.
+        except GeneratorExit:  # Python forbids yielding after GeneratorExit, so wait synchronously.
             self._abandon_now()
             raise
         except BaseException as error:
@@ -134,10 +136,10 @@ class Transfer(Generic[T]):
             self._collect()
 
     def _abandon(self, error: BaseException) -> _Steps:
-        """Cancels this transfer, waits for all cancelled transfers to stop, and raises `error`.
+        """Cancels this transfer, and raises `error` once the caller can safely reuse its buffers.
 
-        It waits for all of them because a cancelled `asyncio.gather` ends as soon as one transfer
-        raises. The caller may then reuse every transfer's buffers.
+        The caller may have cancelled several transfers through `asyncio.gather`, which returns at
+        the first exception. So we wait for every cancelled transfer to stop before we raise.
         """
         import asyncio
 
@@ -158,9 +160,9 @@ class Transfer(Generic[T]):
         raise error
 
     def send(self, value: None) -> Any:
-        """Implements the coroutine protocol: an asyncio task calls this to start or resume waiting.
+        """Lets an asyncio task run this transfer directly, as if it were a coroutine.
 
-        With only `__await__`, cancelling a task before it starts would leave the transfer running.
+        This way, cancelling the task always cancels the transfer, even before the task has started.
         """
         import asyncio
 
@@ -184,9 +186,7 @@ class Transfer(Generic[T]):
 
 
 class Transfers:
-    """Wakes the asyncio tasks that await one store's transfers. The C++ core tracks the running
-    transfers and their memory.
-    """
+    """Wakes up waiting asyncio tasks when their transfers finish. Each Store has one instance."""
 
     def __init__(self, native: _core.Store) -> None:
         self.native = native
@@ -195,7 +195,7 @@ class Transfers:
         self._awaited: dict[asyncio.Future[None], Transfer[Any]] = {}
         # This dict counts the pending futures of each event loop.
         self._loops: dict[asyncio.AbstractEventLoop, int] = {}
-        # Keep the eventfd here, because tasks may still need it after the store has closed.
+        # `_fd` caches the store's eventfd, since waiting tasks may need it after the store closes.
         self._fd = -1
 
     def awaiting(self, transfer: Transfer[Any]) -> asyncio.Future[None]:

@@ -16,8 +16,9 @@ KEY_BYTES: Final = 32
 
 
 class BlockKey(bytes):
-    """A single 32-byte key, obtained by indexing or iterating over `Keys`. `Store` methods hash
-    plain bytes to make a key, but use a BlockKey unchanged.
+    """The 32-byte key of one block. Each element of a `Keys` object is a BlockKey.
+
+    The store uses a BlockKey as it is. If you pass ordinary bytes as a key, they are hashed first.
     """
 
     __slots__ = ()
@@ -101,13 +102,13 @@ class Statuses:
 
 
 class PutResult(Statuses):
-    """The `Status` of each block of a `put`, by index or iteration.
+    """The result of a `put`. It acts as a sequence with one `Status` per block.
 
-    visible: whether all clients can now find the blocks. It is false while no master answers.
+    visible: True if all clients can now find the blocks. It is False if no master is reachable.
     replicas: how many nodes hold all the blocks after this call.
-    parent_held: whether the last block skipped by `skip_blocks` is cached; true if none was
-        skipped.
-    message: why blocks found no space or timed out, if their status does not say it all.
+    parent_held: normally True. It is False if you skipped a prefix with `skip_blocks`, but the last
+        block of that prefix is not cached.
+    message: any further details on why the put ran out of space or time.
     """
 
     __slots__ = ("message", "parent_held", "replicas", "visible")
@@ -136,8 +137,8 @@ class PutResult(Statuses):
 
 
 class GetResult(Statuses):
-    """The `Status` of each block of a `get` or `read`, by index or iteration. `nbytes[i]` bytes of
-    target i were filled.
+    """The result of a `get` or `read`. It acts as a sequence with one `Status` per block.
+    `nbytes[i]` is the number of bytes that were read for block i.
     """
 
     __slots__ = ("nbytes",)
@@ -171,7 +172,7 @@ class NetworkPath:
     """
 
     node: str  # `node` is the address that identifies the node in the cluster.
-    address: str  # A node can have several addresses, and this network path leads to `address`.
+    address: str  # `address` is the remote end of the path. A node can have several addresses.
     nic: str  # `nic` names the local NIC. It may be empty until a transfer has succeeded.
     state: str
     near: str
@@ -182,8 +183,8 @@ class NetworkPath:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """A node's memory use and counters. A node's counters only grow. For a cluster, sizes and
-    counters are summed over the reachable nodes.
+    """Reports a node's memory use and event counters. The counters never decrease. A cluster
+    reports the sum over the nodes that are currently reachable.
     """
 
     blocks: int  # `blocks` is the number of blocks that the client's namespace has in DRAM.
@@ -194,7 +195,7 @@ class Usage:
     free_bytes: int  # `free_bytes` is the free DRAM: `capacity_bytes` minus `taken_bytes`.
     taken_bytes: int  # `taken_bytes` is the DRAM that all blocks occupy, including padding.
     largest_free_bytes: int  # `largest_free_bytes` is the largest contiguous free space in DRAM.
-    slots: int  # `slots` is the number of blocks that occupy DRAM, across all namespaces.
+    slots: int  # Each block in DRAM occupies one slot. This count covers all namespaces.
     granted_blocks: int  # `granted_blocks` is the number of blocks that puts are still writing.
     stuck_bytes: int  # `stuck_bytes` is the DRAM that is still reserved for timed-out puts.
     leased_blocks: int  # `leased_blocks` is the number of blocks that readers hold leases on.
@@ -214,11 +215,11 @@ class Usage:
     ssd_admitted_bytes: int  # `ssd_admitted_bytes` counts bytes written to SSD, without padding.
     ssd_written_bytes: int  # `ssd_written_bytes` is `ssd_admitted_bytes` plus padding to 4 KiB.
     ssd_read_bytes: int  # `ssd_read_bytes` counts the bytes read from SSD.
-    ssd_passed_over: int  # This many evicted blocks were lost because the SSD was busy.
-    ssd_refused: int  # The SSD tier refused this many blocks, because of their size or its policy.
+    ssd_passed_over: int  # This field counts blocks that were dropped because the SSD was too busy.
+    ssd_refused: int  # This field counts blocks rejected by the SSD's limits or admission policy.
     ssd_errors: int  # `ssd_errors` counts the SSD tier's I/O errors.
     ssd_on: bool  # If true, at least one disk of the SSD tier works.
-    pages: str  # The pool's pages are "hugetlb", "transparent huge" or "4 KiB".
+    pages: str  # The DRAM pool's page type is "hugetlb", "transparent huge" or "4 KiB".
     populating: bool  # If true, the DRAM pool is still being allocated.
     ssd_disks: int = 0  # `ssd_disks` is the number of disks in the SSD tier.
     ssd_disks_off: int = 0  # `ssd_disks_off` counts disks that failed or were missing at startup.
@@ -226,7 +227,7 @@ class Usage:
     compacted_bytes: int = 0  # `compacted_bytes` counts the bytes moved to defragment DRAM.
     ssd_daily_bytes: int = 0  # `ssd_daily_bytes` is the average amount written to SSD per day.
     kept_blocks: int = 0  # `kept_blocks` counts the DRAM blocks that survived the node's restart.
-    held_bytes: int = 0  # After a warm restart, old clients may still be using this much DRAM.
+    held_bytes: int = 0  # This DRAM is held for clients that were using it when the node restarted.
 
 
 def shown_text(text: bytes) -> str | bytes | None:

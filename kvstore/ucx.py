@@ -15,7 +15,7 @@ from kvstore.local import look_for_ucx
 
 
 def look_for_clients_ucx() -> None:
-    """Selects the UCX library for a client, preferring NIXL's bundled copy if NIXL is imported."""
+    """Chooses which UCX library to load. If NIXL has been imported, its own copy is preferred."""
     look_for_ucx()
     for name, module in sys.modules.copy().items():
         if name.startswith("nixl") and name.endswith("._bindings") and module.__file__:

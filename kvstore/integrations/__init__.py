@@ -30,7 +30,7 @@ class _AliasImporter:
     """An import hook that resolves a module's old name to the module at its new location."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        # This object also acts as the module loader. Only mypy requires it to inherit from Loader.
+        # We pass `self` as the loader. mypy expects a Loader subclass, but Python does not.
         return ModuleSpec(name, self) if name in _ALIASES else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:

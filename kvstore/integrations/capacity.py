@@ -19,7 +19,7 @@ PRIVATE_BYTES_MIN: Final = 4 << 30
 _GIB: Final = 1 << 30
 _TIMES_OWN_CACHE: Final = 2
 _NOT_KNOWN: Final = 2**64 - 1
-_USUAL_GPUS: Final = 8  # If no GPU is visible, assume that the host has 8.
+_USUAL_GPUS: Final = 8  # We assume 8 GPUs per host when we cannot detect the real number.
 # If any of the files below exists, this process is running in a container.
 _CONTAINER_FILES: Final = (".dockerenv", "run/.containerenv", "sys/fs/cgroup/memory.max")
 _CONTAINER_VARIABLES: Final = ("KUBERNETES_SERVICE_HOST", "container")
@@ -36,7 +36,8 @@ class Room:
 def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
     """Returns how much memory is available on the host and in this process's cgroup.
 
-    With `huge_pages`, only the reserved huge pages count. Tests pass a fake file system as `root`.
+    If `huge_pages` is true, the result covers only the memory that is reserved as huge pages. Tests
+    can point `root` at a fake file system.
     """
     top, memory = Path(root or "/"), _core.host_memory(root)
     of_pod = len(list(top.glob("dev/nvidia[0-9]*")))
@@ -49,7 +50,7 @@ def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
     contained = any((top / name).exists() for name in _CONTAINER_FILES)
     contained |= any(name in os.environ for name in _CONTAINER_VARIABLES)
     # In a container with an unknown memory limit, a large node could get the engine OOM-killed.
-    # To be safe, report no free memory when the limit is unknown.
+    # When we cannot find the memory limit, play it safe and report 0 bytes available.
     return [Room(0, of_host) if contained or host.spare_bytes == _NOT_KNOWN else host]
 
 
@@ -58,9 +59,9 @@ def private_bytes(cache_bytes: int, gpus: int, rooms: list[Room], utilization: f
 
     The size is twice the engine's own cache if memory allows, and always at least 4 GiB.
     """
-    # If this engine uses 1/n of a GPU's memory, assume that n engines share the GPU.
+    # Guess how many engines share a GPU. For example, a memory utilization of 0.25 suggests four.
     engines = max(1, int(1 / utilization))
-    # Leave half of the free memory as a safety margin. Engines share the rest by GPU count.
+    # Keep half of the free memory as a safety margin, and split the rest evenly among the GPUs.
     shares = [
         room.spare_bytes // (2 * engines) * min(gpus, room.gpus) // room.gpus for room in rooms
     ]

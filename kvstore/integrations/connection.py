@@ -75,8 +75,8 @@ class Connection:
     def describe(self, spec: kvstore.BlockSpec, facts: Mapping[str, str]) -> kvstore.Store:
         """Uploads a hash of each engine setting, so that `kvstore explain` can compare engines.
 
-        Returns a client. Keep it open, so that it can retry the upload if the server is not up yet.
-        Raises the same errors as `connect`.
+        The upload uses a new connection, which this method returns. Keep that connection open: it
+        retries the upload if the server is not up yet. Raises the same errors as `connect`.
         """
         return self.connect(facts_spec(spec, facts), connections=1)
 
@@ -94,7 +94,7 @@ def _with_advice(message: str) -> str:
 def token_of_environment() -> Path | None:
     """Returns the path in KVSTORE_TOKEN_FILE, or None if the variable is not set.
 
-    The client gets the path instead of the token so that it can reread a rotated token.
+    The file is not read here. The client reads it periodically, in case the token changes.
     """
     return Path(named) if (named := os.environ.get("KVSTORE_TOKEN_FILE")) else None
 

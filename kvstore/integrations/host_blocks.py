@@ -24,16 +24,16 @@ from kvstore.types import KEY_BYTES
 ABSENT, DRAM, SSD = 0, 1, 2  # `Store.watch` returns these tier numbers.
 BLOCKS_MAX: Final = 1 << 18
 # We keep watching a block that is absent from this host, because a replica may still arrive.
-# Absent blocks are limited to 1/8 of `blocks_max`.
+# At most 1/8 of the tracking table may be used for blocks that this host does not have.
 ABSENT_SHARE: Final = 8
 
 
 @dataclass(slots=True, eq=False)
 class Block:
-    """One of the engine's blocks, and where this host stores it: in DRAM, on SSD, or nowhere."""
+    """Records whether this host stores a KV block in DRAM, on SSD, or not at all."""
 
     name: Hashable
-    keys: bytes  # The block has one key per rank, and `keys` concatenates them.
+    keys: bytes  # This field holds the block's keys back to back, one for each rank.
     # The caller can keep its own data in `about` and `index`.
     about: Any
     index: int
@@ -41,14 +41,15 @@ class Block:
     reported_tier: int = ABSENT
 
     def chains(self) -> set[bytes]:
-        """Extracts the prefix hash from each of the block's keys."""
+        """Returns the block's keys without their rank and world size suffixes."""
         return {self.keys[at : at + CHAIN_BYTES] for at in range(0, len(self.keys), KEY_BYTES)}
 
 
 class HostBlocks:
     """Tracks which storage tier of this host holds each block.
 
-    When there are more than `blocks_max` blocks, the oldest are dropped and reported as not stored.
+    The table is limited to `blocks_max` entries. When it overflows, the oldest blocks are forgotten
+    and reported as removed.
     """
 
     def __init__(self, store: kvstore.Store, blocks_max: int = BLOCKS_MAX) -> None:
@@ -57,7 +58,7 @@ class HostBlocks:
         self._by_chain: dict[bytes, tuple[Block, ...]] = {}
         # `_absent` is an ordered set of the blocks that were not found on this host.
         self._absent: dict[Block, None] = {}
-        # `_unsure` is an ordered set of the blocks to ask the node about in the next poll.
+        # The next `poll()` will look up the tiers of these blocks. The dict is an ordered set.
         self._unsure: dict[Block, None] = {}
         # `_unreported` holds the blocks that have changed tier since the last `take_changes()`.
         self._unreported: dict[Hashable, Block] = {}
@@ -71,7 +72,7 @@ class HostBlocks:
     def add(self, block: Block) -> None:
         """Starts tracking a block, and replaces any older block with the same name."""
         if (known := self._blocks.get(block.name)) is not None:
-            # Keep the old tier, so that replacing a block is not reported as a tier change.
+            # This block is already tracked. Copy its tier, to avoid reporting a false change.
             block.tier = known.tier
             self._forget(known)
         if (pending := self._unreported.pop(block.name, None)) is not None:
@@ -84,7 +85,7 @@ class HostBlocks:
 
     def touch(self, names: Iterable[Hashable]) -> None:
         """Marks blocks as recently used, so that they stay tracked for longer."""
-        # To save time, skip the LRU update until the table is more than half full.
+        # To save time, maintain the LRU order only when we track over half of `blocks_max` blocks.
         for name in names if 2 * len(self._blocks) > self._blocks_max else ():
             if name in self._blocks:
                 self._blocks[name] = self._blocks.pop(name)
@@ -99,9 +100,9 @@ class HostBlocks:
         self._set_tier(block, ABSENT)
 
     def forget_all(self) -> None:
-        """Stops tracking all blocks, and reports them as no longer stored.
+        """Forgets every block, and reports each one as removed.
 
-        Call this when the engine can no longer load any of them.
+        Call this when the engine has lost access to its stored blocks.
         """
         for block in list(self._blocks.values()):
             self._forget(block)
@@ -152,7 +153,7 @@ class HostBlocks:
                     self._forget(block)
 
     def _ask(self) -> None:
-        # After an outage, check that the node is back before building an expensive query.
+        # The last poll failed, so send a cheap empty query first to see whether the node is back.
         if not self._answers:
             self._note(self._store.watch([]).changed)
         blocks = list(self._unsure)
@@ -166,7 +167,7 @@ class HostBlocks:
             self._set_tier(block, ABSENT if ABSENT in shards else max(shards))
             if block.tier != ABSENT:
                 self._absent.pop(block, None)
-            # A node that has just left may come back, so do not give up on its blocks yet.
+            # During a resync, keep tracking missing blocks, because their node may soon return.
             elif not self._resyncing:
                 self._absent[block] = None
         self._unsure.clear()
@@ -184,7 +185,7 @@ class HostBlocks:
                 self._unsure[block] = None
 
     def take_changes(self) -> list[tuple[Block, int]]:
-        """Returns (block, previously reported tier) for each tier change since the last call."""
+        """Returns the blocks that have changed tier since the last call, each with its old tier."""
         changes = [(block, block.reported_tier) for block in self._unreported.values()]
         for block, _ in changes:
             block.reported_tier = block.tier

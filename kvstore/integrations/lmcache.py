@@ -30,7 +30,7 @@ from kvstore.integrations.options import AdapterOptions
 Completion: TypeAlias = tuple[int, bool, str, list[bool]]
 
 _log = logging.getLogger("kvstore.lmcache")
-# A queued task must expire before LMCache reuses the task's buffers (after 300 s by default).
+# LMCache reuses a task's buffers after 300 s by default, so we must drop queued tasks before then.
 QUEUED_S_MAX: Final = 60.0
 OWN_OPTIONS: Final = ("weights", "require_salt")
 _NOT_IN_KEYS: Final = (
@@ -64,7 +64,7 @@ class KvstoreL2Connector:
         # Separate thread pools keep lookups and loads from waiting behind saves.
         self._lookups = ThreadPoolExecutor(1, "kvstore-lookup")
         self._loads = ThreadPoolExecutor(4, "kvstore-load")
-        # Deletions run on the save thread too, so that they stay in order with saves.
+        # Saves and deletions share one thread, so they run in the order of submission.
         self._saves = ThreadPoolExecutor(1, "kvstore-save")
         self._ids = itertools.count(1)
         self._lock = threading.Lock()  # The lock guards `_completions` and `_event_fd`.
@@ -76,7 +76,7 @@ class KvstoreL2Connector:
 
     def submit_batch_set(self, keys: Sequence[str], buffers: Sequence[memoryview]) -> int:
         def save(keys: list[str], buffers: list[memoryview]) -> list[bool]:
-            # LMCache passes a prompt's chunks in order, so the store can evict the last ones first.
+            # The keys are in prompt order. The store uses that order to evict a prompt's end first.
             result = self._store.put(keys, buffers)
             self._warnings.check("saved", result)
             return list(map(bool, result))
@@ -137,11 +137,11 @@ class KvstoreL2Connector:
     def _call_for_allowed(
         self, call: Callable[..., list[bool]], keys: Sequence[str], *buffers: Sequence[memoryview]
     ) -> list[bool]:
-        """Runs the `call` function on the keys, and returns a success flag for each.
+        """Runs a batch operation, and returns whether it succeeded for each key.
 
         If "require_salt" is set, keys without a cache salt are skipped and get False.
         """
-        # Check every key, because one batch may mix several requests.
+        # A batch can mix requests with and without a cache salt, so check each key separately.
         allowed = [not self._require_salt or k.count("@") >= _SEPARATORS_WITH_SALT for k in keys]
         if all(allowed):
             return call(keys, *buffers)

@@ -37,8 +37,8 @@ CONNECTION_NAMES: Final = (
 class AdapterOptions:
     """Gives type-checked access to an engine adapter's options.
 
-    `where` names the configuration section in error messages. `own` lists the options that are
-    specific to this adapter.
+    The `where` argument is the name of the config section, for error messages. The `own` argument
+    lists the options that are specific to this adapter.
     """
 
     def __init__(self, given: Mapping[str, Any], where: str, own: Collection[str] = ()) -> None:

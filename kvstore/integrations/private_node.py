@@ -37,7 +37,10 @@ runpy.run_module("kvstore", run_name="__main__")
 
 
 class PrivateNode:
-    """Starts the node and waits until it listens at `address`. Raises NodeUnavailable."""
+    """Runs a store node for a single engine.
+
+    The constructor starts the node and waits until it is listening, or raises NodeUnavailable.
+    """
 
     def __init__(self, memory: StoreOptions) -> None:
         self._flags = ["--listen=", "--stop-on-eof", "--grow", "--log-format=json"]
@@ -123,9 +126,9 @@ class _Run:
         return os.fsdecode(self._out.readline().strip()) if ready else ""
 
     def read_log(self, *, again: bool = False) -> list[str]:
-        """Returns the node's log lines since the last call.
+        """Returns the lines that the node has logged since the last call.
 
-        `again=True` rereads the log from the start, and leaves the read position unchanged.
+        Pass `again=True` to read from the start of the log without affecting later calls.
         """
         text = os.pread(self._log.fileno(), 1 << 20, 0 if again else self._log_read)
         text = text[: text.rfind(b"\n") + 1]
@@ -162,7 +165,7 @@ def _stop(pid: int, output: int, files: contextlib.ExitStack, owner: int) -> Non
         # An exited node must not be signalled, because its pid may have been reused.
         if _has_ended(output, 0):
             return
-        # Send SIGTERM, because closing stdin has no effect if a forked child also holds the pipe.
+        # Stop the node with a signal. Closing its stdin is unreliable if this process has forked.
         os.kill(pid, signal.SIGTERM)
         if not _has_ended(output, 2 * _SAVE_S):
             os.kill(pid, signal.SIGKILL)

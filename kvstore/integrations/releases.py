@@ -37,8 +37,8 @@ class Releases:
     engine: str
     oldest: Minor
     newest: Minor
-    # Older engine releases keep their old key format, so that caches survive a kvstore upgrade.
-    # Up to release `shared_until`, block keys omit the engine version, as in kvstore 0.3.0.
+    # The next two fields preserve old key formats, so that caches survive a kvstore upgrade.
+    # `shared_until` is the last engine release that uses the unversioned keys of kvstore 0.3.0.
     shared_until: Minor
     # For engine releases up to `literal_until`, block keys are computed as in kvstore 0.4.0.
     literal_until: Minor
@@ -49,7 +49,7 @@ class Releases:
         return "{}.{} to {}.{}".format(*self.oldest, *self.newest)
 
     def refusal(self, version: str, why: str) -> InvalidArgument:
-        """Returns the error that refuses an engine version and says which versions to install."""
+        """Builds the exception for an unsupported engine version."""
         return InvalidArgument(
             f"{self.adapter} cannot run on {self.engine} {version}, which {why}; install "
             f"{self.engine} {self.tested}, or a kvstore that is tested with yours"
@@ -73,9 +73,10 @@ class Releases:
         )
 
     def is_literal(self, version: str) -> bool:
-        """Returns whether to compute block keys as kvstore 0.4.0 did, to keep old caches valid.
+        """Returns whether this engine version still uses the key format of kvstore 0.4.0.
 
-        Its keys depend on unused weight files, and on the dtype's spelling ("half" or "float16").
+        We keep that format so that old caches stay valid. It takes settings literally: "half" and
+        "float16" give different keys, and even unused weight files affect the keys.
         """
         return minor_of(version) <= self.literal_until
 
@@ -126,5 +127,5 @@ def _text(value: Any) -> str:
         return f"{{{', '.join(sorted(map(_text, value)))}}}"
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(_text, value))}]"
-    # A `repr` may contain a memory address. That causes cache misses, but never a wrong hit.
+    # `repr` may differ between runs. At worst that causes a cache miss, never a wrong hit.
     return repr(value)

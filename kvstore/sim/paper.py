@@ -17,7 +17,7 @@ LEAST_LOG: Final = 1e-3
 def verdict(outcome: Outcome) -> str:
     """Returns how well a result matches the paper: REPRODUCED, DIRECTION ONLY or FAILED.
 
-    Returns "not scored" if the paper's value was used to tune the simulation.
+    Some of the paper's values were used to tune the simulator. Those get the verdict "not scored".
     """
     if outcome.check.picked:
         return "not scored"

@@ -24,7 +24,7 @@ GIB: Final = 1 << 30
 # This much of an SSD file is reserved for its header (cpp/disk/disk_file.cc).
 SSD_HEADER_BYTES: Final = 1 << 20
 MONTH_HOURS: Final = 730
-# Up to this many store sizes are simulated, in addition to the current size.
+# The capacity planner simulates the store's current size and up to nine other sizes.
 SIZES: Final = 9
 
 
@@ -72,7 +72,8 @@ class Size:
 class Plan:
     """Holds a capacity plan, with estimates for several store sizes.
 
-    `hourly_tokens` is the prompt tokens per hour, or None if too little traffic was observed.
+    `hourly_tokens` is the number of prompt tokens that arrive per hour. It is None if there was too
+    little traffic to tell.
     """
 
     sizes: tuple[Size, ...]
@@ -85,7 +86,7 @@ class Plan:
     # `other_policy` is a second eviction policy that is simulated for comparison.
     other_policy: str | None = None
     trace_sample: int = 1  # One in every `trace_sample` blocks of the trace was replayed.
-    # If True, the store's hits include tokens that the engines also had in their own caches.
+    # If True, the estimates include hits that the engines' own caches could have served.
     includes_engine_hits: bool = True
     no_forecast: str = ""  # This text explains why `hourly_tokens` is None.
 
@@ -110,12 +111,13 @@ class Prices:
                 raise InvalidArgument(f"--{name.replace('_', '-')} is {value}; it must be above 0")
 
     def monthly_cost(self, size: Size, hourly_tokens: float) -> float:
-        """Returns the monthly cost of the memory and of prefilling every token not in the store."""
+        """Returns the monthly cost of storage and prefill, ignoring the engines' own caches."""
         return self._cost(size, hourly_tokens * (1 - size.hit_ratio))
 
     def net_monthly_cost(self, size: Size, hourly_tokens: float) -> float:
-        """Returns the monthly cost of the memory, plus that of the GPU time to prefill the tokens
-        that neither the store nor the engines have cached.
+        """Returns the monthly cost of storage and prefill.
+
+        Unlike `monthly_cost`, this counts the prefill that the engines' own caches save.
         """
         return self._cost(size, hourly_tokens * size.computed_share)
 
@@ -130,7 +132,8 @@ class Prices:
 def _tiers(total_bytes: int, dram_bytes: int, on_ssd: bool) -> tuple[int, int]:
     """Splits `total_bytes` into (DRAM bytes, SSD bytes).
 
-    With `on_ssd`, everything beyond `dram_bytes` goes to SSD. Without it, the store uses only DRAM.
+    If `on_ssd` is true, DRAM is capped at `dram_bytes` and the SSD gets the rest. Otherwise
+    everything goes to DRAM.
     """
     dram = min(total_bytes, dram_bytes) if on_ssd else total_bytes
     return dram, total_bytes - dram
@@ -198,7 +201,7 @@ def _hits(
     sample: Sample, policy: str, token_bytes: int, dram_bytes: int, ssd_bytes: int
 ) -> list[int]:
     """Simulates a store of the given size, and returns each request's hit length in blocks."""
-    # If the SSD is larger than DRAM, every policy except "adaptive" falls back to LRU.
+    # A store with more SSD than DRAM is simulated as LRU, unless its policy is "adaptive".
     name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
     ssd_bytes = max(0, ssd_bytes - SSD_HEADER_BYTES)
     ssd_share = ssd_bytes / max(1, dram_bytes + ssd_bytes)
@@ -228,7 +231,7 @@ def plan_of_trace(
 
     today: the store's current (DRAM, SSD) size in bytes, or zeros.
     engine_bytes: the total size of the engines' own caches.
-    busy_s: the trace's duration without idle periods.
+    busy_s: the trace's duration, with long idle periods shortened.
     """
     sample = Sample(trace)
     # Assume perfect cache-aware routing, so that the engines' caches act as one LRU cache.

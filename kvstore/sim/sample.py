@@ -15,14 +15,14 @@ from kvstore.replay.workload import Request
 from kvstore.sim.cache import hit_blocks
 
 WHOLE_IDS_MAX: Final = 2_000_000
-# To keep rounding errors under 1%, sample at least this many blocks per prompt on average.
+# The sample keeps at least 128 blocks of an average prompt. This holds rounding errors under 1%.
 PROMPT_BLOCKS_MIN: Final = 128
 
 
 class Sample:
-    """Samples one in every `step` blocks of a trace.
+    """A thinned-out copy of a trace. For example, if `step` is 4, it keeps every fourth block.
 
-    REQUIRES: Blocks are numbered consecutively in order of first use, as by `load_trace`.
+    REQUIRES: Block ids are consecutive, in order of first use. `load_trace` ensures this.
     """
 
     def __init__(self, trace: Sequence[Request]) -> None:
@@ -37,11 +37,11 @@ class Sample:
             self._unlimited = hit_blocks(trace, "lru", 0), hit_blocks(self._sampled, "lru", 0)
 
     def hit_blocks(self, policy: str, capacity_blocks: int, ssd_share: float) -> list[int]:
-        """Estimates each request's hit length in blocks, by simulating only the sample."""
+        """Replays the sampled trace, and estimates how many blocks each request finds cached."""
         capacity = max(1, round(capacity_blocks / self.step))
         hits = hit_blocks(self._sampled, policy, capacity, ssd_share=ssd_share)
         if self.step == 1:
             return hits
-        # If a request gets half its possible hits in the sample, assume the same in the full trace.
+        # Scale each request's hit count from the sample up to the full trace.
         rows = zip(hits, *self._unlimited, strict=True)
         return [most * kept // sampled if sampled else most for kept, most, sampled in rows]

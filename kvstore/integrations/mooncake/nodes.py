@@ -15,12 +15,12 @@ from kvstore.arguments import resolve_keys, sources
 if TYPE_CHECKING:
     import kvstore
 
-# A node may restart with a new SSD, so we check for one again after USAGE_S seconds.
+# We recheck every USAGE_S seconds whether a node has an SSD, because a restart can add one.
 USAGE_S: Final = 0.25
 
 
 class Nodes:
-    """Sends the requests that are needed to overwrite objects, such as removing the old values."""
+    """Talks to the storage nodes on behalf of an upsert (a put that overwrites existing values)."""
 
     def __init__(self, store: kvstore.Store) -> None:
         self._spec, self._native = store.spec, store._native
@@ -33,12 +33,12 @@ class Nodes:
     def look(self, keys: Any) -> tuple[tuple[bool, bool, bool, bool], int]:
         """Checks whether the keys may already exist.
 
-        Returns (flags, node list fingerprint). `UpsertView` in cpp/client/upsert.h defines the
-        flags.
+        Returns a pair. The first item holds the fields of `UpsertView` (cpp/client/upsert.h). The
+        second is a fingerprint of the cluster's node list.
         """
         if (found := self._native.look_at_nodes(keys)) is not None:
             return found
-        # The store is a single node. No lookup is needed, because a put detects existing keys.
+        # With a single node we can skip the lookup, since the put will tell us if a key exists.
         if (now := time.monotonic()) >= self._without_ssd_until:
             usage = self._native.usage()
             if usage.get("ssd_capacity_bytes") or usage.get("ssd_disks"):
@@ -47,9 +47,9 @@ class Nodes:
         return (False, True, False, False), 0
 
     def check(self, blocks: list[Any]) -> None:
-        """Raises if the new values would be refused, or if a node is unreachable.
+        """Raises an error if a block has an invalid size or a node is unreachable.
 
-        Call this before removing the old values.
+        An upsert must run this check before it deletes anything.
         """
         self._native.check_lengths(sources(self._spec, blocks, len(blocks), 0))
         self._native.check_nodes()
@@ -57,22 +57,23 @@ class Nodes:
     def remove(self, keys: Any) -> tuple[int, list[bool]]:
         """Removes the keys from all nodes.
 
-        Returns a pair. The first item is a fingerprint of the nodes that answered. The second says
+        Returns two values: a fingerprint of the nodes that replied, and a list that says
         which keys had a persistent pin.
         """
         return self._native.remove_with_pins(keys)
 
     def raise_counter(self, listed: int) -> bool:
-        """Increments the upsert counter on all online nodes. Call this before overwriting objects.
+        """Increases a counter on every online node. Call this before overwriting objects.
 
-        When an offline node returns, its lower counter shows that it missed an upsert.
-        Returns False if the node list has changed since `look()`.
+        An offline node keeps its old count, which later reveals that its data may be out of date.
+        Returns False if the cluster's node list has changed since `look()`.
         """
         return self._native.raise_upsert_counter(listed)
 
     def disputed(self, keys: Any, reached: int | None) -> list[bool]:
-        """Returns, for each key, whether concurrent upserts may have left conflicting values.
+        """Returns True for each key that may have different values on different nodes.
 
-        `reached` must be the fingerprint that `remove()` returned, or None if there was no removal.
+        Concurrent upserts can cause such conflicts. If you have called `remove()`, pass its first
+        result as `reached`. Otherwise pass None.
         """
         return self._native.disputed(keys, reached)

@@ -41,15 +41,15 @@ NAME_BYTES_MAX: Final = 512  # The store accepts block names up to this length.
 # An overlong key keeps its first and last 223 bytes, and a hash replaces the middle.
 _END_BYTES: Final = 223
 _DIGEST: Final = re.compile("\0[0-9a-f]{64}\0")
-BATCH_MAX: Final = 65536  # One call to the store takes at most this many blocks.
-# Guessing an object's size saves round trips on a read. Above 1 MiB, the saving is negligible.
+BATCH_MAX: Final = 65536  # The store accepts up to 65,536 blocks in one call.
+# A get saves round trips by guessing the object's size. This only pays off up to 1 MiB.
 GUESS_BYTES_MAX: Final = 1 << 20
 # A removal waits up to REPORT_S for the master to update its index.
 # The master's index lags because nodes report their changes only every 10 ms.
 REPORT_S: Final = 1.0
 SOFT_PIN_S: Final = 1800.0  # Soft pins last 30 minutes by default, as in Mooncake.
-SOFT_PIN_MS_MAX: Final = 2**42  # The cap keeps a pin's duration in nanoseconds within 63 bits.
-# Nodes before release 0.5 do not limit soft pins, so the client caps them at 25% of the DRAM.
+SOFT_PIN_MS_MAX: Final = 2**42  # A pin's duration is converted to nanoseconds, and must fit int64.
+# Soft pins may cover 25% of the DRAM. The client enforces this limit for nodes older than 0.5.
 SOFT_PIN_FRACTION: Final = 0.25
 _CODES: Final = {
     Status.OK: codes.OK,
@@ -70,7 +70,7 @@ log = logging.getLogger("kvstore.mooncake")
 
 
 def names_of(keys: Sequence[Key]) -> list[Any]:
-    """Converts Mooncake keys to block names. Only empty and overlong keys are changed."""
+    """Converts Mooncake keys to block names, using a hash for any key that is empty or too long."""
     if isinstance(keys, str | bytes):
         raise TypeError(f"keys are one {type(keys).__name__}; pass a list")
     return [
@@ -162,7 +162,7 @@ class Objects:
 
         def put_part(part: slice) -> list[int]:
             check_keys(keys[part])
-            # If removing a key failed earlier, its old value may still exist, so remove it now.
+            # Retry any failed removals first, because a put cannot overwrite an old value.
             if self._pending_removals:
                 self._remove([name for name in names[part] if name in self._pending_removals])
             return self._write(names[part], blocks[part], config, exclusive=False)
@@ -176,17 +176,17 @@ class Objects:
         return not fault
 
     def nodes(self, config: ReplicateConfig) -> Nodes:
-        """Returns the `Nodes` object to use for an upsert with the options in `config`."""
+        """Returns the helper that sends an upsert's requests to the nodes."""
         writer = self._writer(config)
         return self._nodes.get(writer) or self._nodes.setdefault(writer, Nodes(writer))
 
     def note_upserted(self, names: list[Key], nodes: Nodes) -> None:
-        """Tells the main connection about keys that another connection has upserted.
+        """Makes `self.store` aware of keys that were upserted through another connection.
 
-        Without this call, a later put could treat these keys as new and store duplicates.
+        Otherwise, a later put could treat these keys as new and store duplicates.
         """
         if nodes is not self._nodes[self.store]:
-            self.store.exists(names)  # This call refreshes the connection's lookup cache.
+            self.store.exists(names)  # We call `exists` only to refresh the client's lookup cache.
 
     def insert(self, names: list[Key], blocks: list[Any], config: ReplicateConfig) -> list[int]:
         """Puts the objects, and returns a status code for each. An existing key gets EXISTS.
@@ -224,9 +224,9 @@ class Objects:
             return self._writers[replicas, local]
 
     def _to_pin(self, names: list[Key], result: Statuses) -> list[int]:
-        """Returns the indices of the objects to pin against eviction after a put.
+        """Returns the indices of the objects that need a pin after a put.
 
-        If an earlier put failed to pin an object, this put tries again.
+        These are the new objects, plus any that an earlier put stored without managing to pin them.
         """
         with self._lock:
             for name, status in zip(names, result, strict=True):
@@ -242,12 +242,12 @@ class Objects:
         if not config.with_hard_pin:
             self._pin_softly(names, config.soft_pin_ttl_ms)
         elif self.store.pin(names, keep=True) < len(names):
-            # If another client removed an object, the upsert must retry. EXISTS triggers the retry.
+            # If another client has just removed an object, return EXISTS to make our upsert retry.
             if exclusive:
                 lost = {name for name in names if not self.store.pin([name], keep=True)}
                 if not any(map(self._pin_is_refused, lost)):
                     return [codes.EXISTS if name in lost else codes.OK for name in names]
-            # The caller asked for pinned objects, so a failed pin must fail the whole put.
+            # The caller asked for pins that we cannot provide, so undo the put.
             self.warnings.say("pin", "a hard pin was refused, so its batch was not stored")
             self.store.remove(names)
             return [codes.NO_SPACE] * len(names)
@@ -263,7 +263,7 @@ class Objects:
         ttl_s = SOFT_PIN_S if ttl_ms is None else min(ttl_ms, SOFT_PIN_MS_MAX) / 1000
         try:
             self.store._native.pin_for(self.store._resolve(names)[0], int(ttl_s * 1e9), True)
-        # Nodes before release 0.5 cannot expire pins, so the client has to.
+        # A node older than release 0.5 does not support timed pins, so the client keeps the timer.
         except InvalidArgument:
             self._pin_until(names, time.monotonic() + ttl_s)
 
@@ -280,7 +280,7 @@ class Objects:
         with self._lock:
             ended = self._soft_pins.take_ended(time.monotonic(), bytes_max)
         for first in range(0, len(ended), BATCH_MAX):
-            # Unlike `Store.unpin`, `unpin_own` leaves persistent pins in place.
+            # `Store.unpin` could release a persistent pin by mistake, so call `unpin_own` instead.
             keys, _, _ = self.store._resolve(ended[first : first + BATCH_MAX])
             self.store._native.unpin_own(keys)
 
@@ -288,13 +288,13 @@ class Objects:
 
     def exists(self, keys: Sequence[Key]) -> list[int]:
         """Returns 1 for each key that exists, and 0 for a missing key or an error."""
-        # Hide negative error codes, because callers treat any nonzero result as "exists".
+        # Turn error codes into 0, because callers would take any other value to mean "exists".
         return [max(code, 0) for code in self._held(names_of(keys))]
 
     def look_up(self, keys: Sequence[Key]) -> list[int]:
-        """Works like `exists`, and also records misses in the hit statistics.
+        """Checks which keys exist, and counts each missing key as a miss in the statistics.
 
-        Misses must be counted here, because a caller will not go on to read a missing key.
+        Hits are counted later, when the caller reads the objects.
         """
         names = names_of(keys)
         held = self._held(names)
@@ -360,7 +360,7 @@ class Objects:
             return [code or size for code, size in zip(_codes(result), sizes, strict=True)]
 
         found = self.batched(get_part, 0, len(names))
-        # NOT_FOUND takes precedence over INVALID.
+        # A missing key must return NOT_FOUND, even if the caller's buffer was invalid.
         if codes.INVALID in found:
             refused = [i for i, code in enumerate(found) if code == codes.INVALID]
             for i, held in zip(refused, self._held([names[i] for i in refused]), strict=True):
@@ -409,7 +409,7 @@ class Objects:
             values = [BufferHandle(length) for length in hit.lengths]
             result = hit.read(values)
         for value, size in zip(values, result.nbytes.tolist(), strict=True):
-            # Trim the buffer, in case the read failed over to a replica with a shorter value.
+            # The data can be shorter than expected if the read fell back to another replica.
             del value[size:]
         if values and len(values[-1]) <= GUESS_BYTES_MAX:
             self._guess_bytes = max(self._guess_bytes, len(values[-1]))
@@ -460,7 +460,7 @@ class Objects:
             if left and self.store.touch(list(left)) < len(left):
                 left = {name for name in left if self.store.touch([name])}
             self._remove(names[part])
-            # The master's index may be stale, so wait even for keys that were already gone.
+            # The master's index lags behind the nodes, so wait until it has dropped all these keys.
             self._until_gone(names[part])
             found = []
             # If a key is listed twice, only its first occurrence returns OK.
@@ -489,7 +489,7 @@ class Objects:
         reached, was_pinned = nodes.remove(nodes.keys(names))
         with self._lock:
             self._pending_removals.difference_update(names)
-            # Forget the soft pins, or their expiry could unpin a new object with the same key.
+            # Cancel the pin timers. A leftover timer could unpin a future object with the same key.
             self._soft_pins.forget(names)
         return reached, was_pinned
 
@@ -500,7 +500,7 @@ class Objects:
         """
         deadline = time.monotonic() + REPORT_S
         while names and self.store.exists(names).any() and time.monotonic() < deadline:
-            # Stop waiting if someone has stored one of the keys again.
+            # If a node has one of the removed keys, someone has stored it again. Stop waiting.
             if self.store.touch(names):
                 return
             time.sleep(0.002)
@@ -526,7 +526,7 @@ class Objects:
 
 
 def _codes(result: Statuses, code_of: list[int] = _CODE_OF) -> list[int]:
-    # Right after a transfer the CPU caches are cold, which makes numpy slower than a plain loop.
+    # A plain loop is faster than numpy here, because the CPU caches are cold after a transfer.
     return [code_of[status] for status in result.codes.tobytes()]
 
 

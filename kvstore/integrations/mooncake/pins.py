@@ -37,9 +37,9 @@ class SoftPins:
         self._bytes -= sum(self._pins.pop(name, (0, 0))[1] for name in names)
 
     def take_ended(self, now: float, bytes_max: float) -> list[str | bytes]:
-        """Forgets the expired pins, and returns the names of the objects to unpin.
+        """Returns the names of the objects whose pins have expired, and stops tracking them.
 
-        If necessary, pins expire early to keep the pinned bytes within `bytes_max`.
+        If more than `bytes_max` bytes are pinned, some pins expire early.
         """
         ended = []
         while self._by_deadline and (self._by_deadline[0][0] <= now or self._bytes > bytes_max):

@@ -21,7 +21,7 @@ Rows: TypeAlias = Sequence[Sequence[int]]
 
 
 class Ranges:
-    """Buffers whole objects in this process, so that a caller can read or write byte ranges."""
+    """Lets a caller read or write byte ranges of an object, by keeping a full local copy of it."""
 
     def __init__(self, objects: Objects, buffers: Buffers) -> None:
         self._objects, self._buffers = objects, buffers
@@ -31,9 +31,10 @@ class Ranges:
     def _copy(
         self, value: BufferHandle | None, ranges: Sequence[Sequence[int]], *, into_value: bool
     ) -> int:
-        """Copies between `value` and the caller's memory, and returns the byte count or an error.
+        """Copies byte ranges between an object and the caller's memory.
 
-        `ranges` holds three lists: the addresses, the sizes, and the offsets within `value`.
+        `ranges` holds three lists: memory addresses, sizes, and offsets within the object. Returns
+        the number of bytes copied, or an error code.
         """
         if value is None or len(set(map(len, ranges))) > 1:
             return codes.INVALID
@@ -58,7 +59,7 @@ class Ranges:
         if len(keys) != len(sizes) or config.fault(len(keys)):
             return [codes.INVALID] * len(keys)
         config = copy.copy(config)
-        # `group_ids` has one entry per key, so it would become invalid if the batch were split.
+        # Clear the per-key `group_ids` list, because we may reuse this config with fewer keys.
         config.group_ids = None
         found = []
         for key, size, held in zip(keys, sizes, self._objects.exists(keys), strict=True):

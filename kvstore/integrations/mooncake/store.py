@@ -32,8 +32,8 @@ from kvstore.integrations.options import AdapterOptions
 
 _DEFAULT: Final = ReplicateConfig()
 _HEALTHY, _NOT_SET_UP, _UNREACHABLE = 0, 1, 2
-# A `_Write` is a put or upsert function that takes (keys, values, config).
-# If the user's arguments are invalid, a `_Write` gets `values=None`.
+# `_Write` is the type of the put and upsert functions, which take (keys, values, config).
+# A write function returns INVALID for every key if its `values` argument is None.
 _Write = Callable[[Sequence[Key], list[Any] | None, ReplicateConfig | None], list[int]]
 
 
@@ -117,9 +117,9 @@ class MooncakeDistributedStore:
         return OK
 
     def setup_dummy(self, mem_pool_size: int, local_buffer_size: int, server_address: str) -> int:
-        """Calls `setup` to connect to `server_address`.
+        """Connects to `server_address`, just as `setup` does.
 
-        Mooncake uses this method for clients without storage. All kvstore clients are of that kind.
+        In Mooncake, a "dummy" client contributes no storage. That is true of every kvstore client.
         """
         return self.setup("localhost", master_server_addr=server_address)
 
@@ -145,9 +145,9 @@ class MooncakeDistributedStore:
         return self._buffers.unregister(int(buffer_ptr))
 
     def _lists(self, count: int, addresses: Rows, sizes: Rows) -> list[Any] | None:
-        """Builds a list of buffers for each object from its addresses and sizes.
+        """Converts raw addresses and sizes into one list of buffers per object.
 
-        Returns None unless `addresses` and `sizes` both have `count` rows.
+        `count` is the number of objects. Returns None if either input has a different length.
         """
         if not count == len(addresses) == len(sizes):
             return None
@@ -288,7 +288,8 @@ class MooncakeDistributedStore:
     ) -> list[int]:
         """Checks which keys exist.
 
-        Unlike Mooncake, kvstore takes no leases here. `policy` is validated but has no effect.
+        Mooncake's version of this call leases objects, but ours does not. The `policy` argument is
+        validated and then ignored.
         """
         if policy not in ("none", "LastHitOnly"):
             raise ValueError(f'the policy is {policy!r}; give "none" or "LastHitOnly"')
@@ -334,7 +335,7 @@ class MooncakeDistributedStore:
         prefer_alloc_in_same_node: bool = False,
     ) -> list[int]:
         found = self._get_into(keys, self._lists(len(keys), all_buffer_ptrs, all_sizes))
-        # An object must fill its buffers exactly. A smaller size indicates a different KV shape.
+        # Reject an object that is smaller than its buffers, since it has a different KV shape.
         for i, (count, sizes) in enumerate(zip(found, all_sizes, strict=False)):
             if self._objects and 0 <= count < sum(sizes):
                 self._objects.warnings.say("short", f"{keys[i]!r} does not fill its buffers")
@@ -376,7 +377,7 @@ class MooncakeDistributedStore:
     # ---- tensors
 
     def _or_none(self, convert: Callable[..., Any], *arguments: Any) -> Any:
-        """Calls `convert`, but turns InvalidArgument into a logged warning and the result None.
+        """Returns `convert(*arguments)`. On InvalidArgument, logs a warning and returns None.
 
         This matches Mooncake, which raises no exception for an invalid tensor.
         """
@@ -401,7 +402,7 @@ class MooncakeDistributedStore:
     ) -> list[int]:
         if len(keys) != len(values):
             return [INVALID] * len(keys)
-        # An invalid tensor must not fail the whole batch, so pass an empty value in its place.
+        # Replace an invalid tensor with an empty value, so that the other tensors are still stored.
         return write(
             keys, [self._or_none(tensors.pieces_of, each) or [] for each in values], config
         )

@@ -103,5 +103,5 @@ def memory_at(address: int, size: int) -> Any:
     """Returns a memoryview of the caller's host buffer. Raises InvalidArgument."""
     if address <= 0 or size < 0:
         raise InvalidArgument(f"invalid buffer at {address} with {size} bytes")
-    # ctypes would cache a new array type for every size, so use one huge type and slice it.
+    # Use one huge ctypes array type for all buffers. Otherwise ctypes would cache a type per size.
     return memoryview(_ANY_MEMORY.from_address(address)).cast("B")[:size]

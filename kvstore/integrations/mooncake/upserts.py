@@ -60,7 +60,7 @@ class _UpsertIo:
         self.nodes = objects.nodes(config)
         self.names = self._left = list(blocks)
         self.results: dict[Key, int] = {}
-        # `reached` identifies the set of nodes that have removed the old values.
+        # This number identifies the nodes that replied to our last `remove()` call.
         self.reached: int | None = None
         self._keys, self._listed = self.nodes.keys(self.names), 0
 

@@ -149,7 +149,7 @@ class ReplicaDescriptor:
         return self.on_ssd
 
     def is_disk_replica(self) -> bool:
-        # In Mooncake, a disk replica is one on a shared file system, which kvstore does not use.
+        # By "disk", Mooncake means a shared file system. kvstore never stores replicas there.
         return False
 
     def get_memory_descriptor(self) -> MemoryDescriptor:
