@@ -95,7 +95,7 @@ def draw(plot: Plot, figures: Figures) -> str:
 HEADING: Final = f"""# The papers' results, and ours
 
 This page compares kvstore's simulator with two Mooncake papers: arXiv:2407.00079 ("the report")
-and FAST 2025. The command `kvstore sim paper` generates the page. Nothing was measured on a GPU.
+and FAST 2025. The command `kvstore sim paper` generates this page. Nothing was measured on a GPU.
 A cost model (`kvstore/conductor/cost.py`) replaces the papers' machines, which had eight A800 GPUs
 each. TTFT is the time to first token, and TBT is the time between tokens. The charts show the
 papers' values as pale bars or dashed lines.
@@ -103,13 +103,13 @@ papers' values as pale bars or dashed lines.
 Each result is checked against an accepted range (its *band*), and gets one of these verdicts:
 
 - REPRODUCED: our value is in the accepted range, and within {NEAR:.0%} of the paper's.
-- DIRECTION ONLY: our value is in the accepted range, but confirms only the paper's trend. This
-  verdict applies if the range is open-ended (such as "at least 1"), or if we miss the paper's
-  value by over {NEAR:.0%}.
+- DIRECTION ONLY: our value is in the accepted range, but supports only the paper's trend.
+  A result gets DIRECTION ONLY if its range is open-ended (such as "at least 1"), or if its
+  error exceeds {NEAR:.0%}.
 - FAILED: our value is outside the accepted range.
 - not scored: we tuned the experiment to the paper's value, so a match proves nothing.
 
-The "rests on" column says how our setup differs from the papers':
+The last column ("rests on") lists the approximations behind each result:
 
 """
 
