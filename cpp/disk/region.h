@@ -116,7 +116,8 @@ struct DiskRegion {
   // `packed_for` is the new block's size. Otherwise it is 0.
   uint64_t packed_for = 0;
 
-  // `memory` is the write buffer. It has the same layout as the region on disk.
+  // `memory` is the write buffer. It has the same layout as the region on disk, and exists only in
+  // the states kFilling, kWriting and kLost.
   std::shared_ptr<DiskMemory> memory;
   Gaps gaps;
   // `unwritten` lists the byte ranges of the write buffer that still have to be written to disk.

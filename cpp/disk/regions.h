@@ -16,7 +16,7 @@
 // restore them.
 //
 // A deleted or evicted block must not reappear after a crash. Deletions and evictions therefore
-// wait until the journal has saved them. Adding a block does not wait for the journal.
+// wait until the journal has saved them. Adding a block waits only if it needs an eviction.
 //
 // Threads: the class is thread-safe. Its mutex is taken after the node's locks, and is never held
 // during disk I/O.

@@ -170,8 +170,8 @@ void Regions::journaled(uint64_t number) {
     const std::lock_guard lock(mutex_);
     going = going_ > journaled_;
   }
-  // Save the journal's transaction number in the data file. After a restart, the node uses that
-  // number to detect an outdated journal, which would bring deleted blocks back.
+  // If blocks were deleted, save the journal's transaction number in the data file. A restart uses
+  // that number to detect an outdated journal, which would bring those blocks back.
   const int error = going ? file_->write_number(number) : 0;
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("the journal's transaction number cannot be written", error);

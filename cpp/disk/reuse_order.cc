@@ -21,8 +21,8 @@ Stamp heap_stamp(const DiskPlace& place) { return place.used != 0 ? place.used :
 
 }  // namespace
 
-// This class yields SSD blocks in eviction order, which is LRU by default. Under the adaptive
-// policy, it follows the same rules as eviction from DRAM (eviction/planned_order.h).
+// This class yields SSD blocks in eviction order, which is LRU by default. While an eviction plan
+// is active, it follows the same rules as eviction from DRAM (eviction/planned_order.h).
 class ReuseOrder::NextVictims {
  public:
   NextVictims(ReuseOrder& order, const std::optional<PlanTerms>& plan, const Spaces* only)
@@ -184,6 +184,7 @@ std::optional<uint32_t> ReuseOrder::choose(const Request& request) {
 }
 
 // Returns a disk region where blocks of an over-quota tenant are already marked for eviction.
+// Reusing that region avoids marking more blocks than necessary.
 std::optional<uint32_t> ReuseOrder::region_with_victims_over_quota(const Request& request) {
   unsigned tried = 0;
   for (const std::string* const space : request.over_quota) {

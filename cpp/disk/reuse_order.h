@@ -1,11 +1,11 @@
 // A disk is divided into equal pieces, called regions. ReuseOrder chooses which blocks to evict,
 // and which region receives new blocks next. The caller does the eviction.
 //
-// One disk region holds blocks of both active and finished conversations. Evicting the whole region
-// would hurt the active ones, so blocks are evicted individually.
+// One disk region holds blocks of both active and finished conversations, and one missing block
+// ends a prefix match. Blocks are therefore evicted individually, not a whole region at a time.
 //
-// Blocks on disk are marked for eviction in advance, by the same policy as in DRAM. A marked block
-// stays readable, and reading it removes the mark.
+// Blocks on disk are marked for eviction in advance, in LRU order or by the active eviction plan. A
+// marked block stays readable, and reading it removes the mark.
 //
 // New blocks go to the disk region where the most space is free or marked for eviction. Only that
 // region's marked blocks are evicted.

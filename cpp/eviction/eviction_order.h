@@ -16,9 +16,9 @@ class EvictionOrder {
  public:
   EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock);
 
-  // The adaptive policy has three eviction lists. kUnclassified holds new blocks. kClassified holds
-  // blocks that the policy wants to keep. kAwaited holds blocks that are waiting for a decode
-  // engine to read them.
+  // The adaptive policy has three eviction lists. kClassified holds blocks that were marked
+  // "retain". kAwaited holds blocks that a decode engine has yet to read. kUnclassified holds the
+  // rest.
   static constexpr unsigned kUnclassified = 0, kClassified = 1, kAwaited = 2;
   // A prefilled block waits up to a minute for a decode engine to read it. Returns the cutoff for
   // that wait, which is the current time minus one minute.
@@ -87,8 +87,8 @@ class EvictionOrder {
   // `oldest_` holds the access time of the oldest block on each eviction list. Writers must hold
   // the lock that guards the list. Readers need no lock.
   const std::unique_ptr<std::atomic<Stamp>[]> oldest_;
-  // These bitmasks have one bit per eviction list. A bit is set if its list has blocks, so a search
-  // can skip the empty lists.
+  // Each eviction list of each size class has a bitmask here. Bit i is set if stripe i has blocks
+  // on that list, so a search can skip the other stripes.
   std::vector<std::atomic<uint64_t>> occupied_;
   static_assert(kStripes <= 64);
   alignas(64) std::atomic<int64_t> num_of_class_[kNumClasses + 1] = {};

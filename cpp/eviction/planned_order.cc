@@ -4,8 +4,8 @@
 namespace kvstore {
 namespace {
 
-// Inserting an old block into a sorted eviction list is slow. To avoid that cost, a block older
-// than 250 ms gets the current time as its last-access time.
+// Inserting an old block into a sorted eviction list is slow. So when a block older than 250 ms is
+// marked "retain", it gets the current time as its last-access time.
 constexpr uint64_t kRecent = 250'000;
 
 }  // namespace

@@ -11,7 +11,8 @@
 // the blocks with the "evict first" hint. Reading a block cancels that hint.
 //
 // A client must be able to read a block that it has just stored. The "evict first" hint therefore
-// takes effect only after a short grace period (policy/grace.h).
+// takes effect only after a short grace period (policy/grace.h). Until then the block is
+// *deferred*, and does not count as spare space.
 //
 // A block that a prefill engine stores for a decode engine is called *awaited*. It is protected
 // from eviction for up to a minute. Its first read ends the protection.
@@ -56,7 +57,7 @@ class PlannedOrder {
   void exempt(const LockedStripe& stripe, uint32_t id, Exemption exemption);
   void erase(const LockedStripe& stripe, uint32_t id);
   void read(const LockedStripe& stripe, uint32_t id);
-  // Protects a newly stored block from early eviction for a short time (policy/grace.h).
+  // Protects the block from early eviction until shortly after the next put commits.
   void protect(const LockedStripe& stripe, uint32_t id);
   // When a client extends a prompt, the start of the prompt is briefly protected from eviction.
   // Returns whether this block is in the protected part.

@@ -18,8 +18,8 @@ class Victims {
         quotas_(quotas),
         planned_(planned) {}
 
-  // A Query says which blocks may be evicted. When the adaptive policy is off, the caller must set
-  // `tenant` or `size_class`.
+  // A Query says which blocks may be evicted. Unless an eviction plan is active, the caller must
+  // set `tenant` or `size_class`.
   struct Query {
     // Blocks accessed since this time are not evicted, except for those marked "evict first".
     Stamp limit = kNoStamp;
@@ -32,7 +32,7 @@ class Victims {
   // Returns the next block to evict, with its lock held. The block is neither leased nor pinned.
   std::optional<LockedEntry> next(const Query& query);
   // Returns a Query that the caller can pass to next() repeatedly, to evict several blocks of one
-  // size class in LRU order. Returns nullopt while quotas or the adaptive policy are in effect.
+  // size class in LRU order. Returns nullopt while quotas are set or an eviction plan is active.
   std::optional<Query> batch_query(SizeClass size_class) const;
   // Returns whether the block is neither leased nor pinned, and was last accessed before `limit`.
   bool may_go(const LockedStripe& stripe, uint32_t id, Stamp limit) const {
@@ -72,8 +72,8 @@ class Victims {
                                         std::span<const uint32_t> passed);
   uint64_t num_frame_scans() const { return num_frame_scans_.load(); }
 
-  // Estimates the last-access time of the blocks that are now due for eviction. Their age shows how
-  // long a block survives on this node.
+  // Estimates the last-access time of the next block to be evicted. While an eviction plan is
+  // active, it estimates what that time would be under LRU.
   Stamp next_stamp(uint64_t batch) const;
 
  private:
