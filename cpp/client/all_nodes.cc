@@ -107,8 +107,8 @@ Removed AllNodes::apply(Removal::Kind kind, KeyOperation operation, KeySpan keys
   return removed;
 }
 
-// Clears the namespace by raising its version on every node. The master picks the new version. If
-// some node already has a higher one, the client asks the master to pick again.
+// Clears the namespace by raising its version on every node. The master picks the new version, so
+// that all nodes agree. A restarted master may pick one that is too low, and is then asked again.
 uint32_t AllNodes::clear() {
   wire::Cleared next;
   std::mutex mutex;
@@ -238,7 +238,8 @@ wire::Located AllNodes::settled_list(KeySpan keys) {
   }
 }
 
-// Starts an upsert by asking the master whether any of the keys is already stored.
+// Starts an upsert by asking the master whether any of the keys is already stored. If none is, the
+// client caches that answer, so that the following put need not ask again.
 AllNodes::Look AllNodes::look(KeySpan keys) {
   const wire::Located located = settled_list(keys);
   const bool any_held = !located.settled || std::ranges::any_of(located.runs, [](const auto& run) {

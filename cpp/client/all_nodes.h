@@ -30,7 +30,8 @@ class AllNodes {
   // upsert. Returns false if the cluster's node list has changed.
   bool raise_counter(uint64_t list);
   // Returns true for each key whose replicas may differ. Replicas can differ when two clients
-  // overwrite a key at the same time.
+  // overwrite a key at the same time. If given, `reached` is the hash of the nodes that must
+  // answer, as returned by run().
   std::vector<bool> disputed(KeySpan keys, std::optional<uint64_t> reached);
 
  private:

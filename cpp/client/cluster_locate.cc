@@ -57,8 +57,8 @@ std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> ke
   if (!answer.by_nodes || !(master_->late() || master_->answers()) ||
       std::ranges::none_of(answer.runs, [](const Run& run) { return run.holders.empty(); }))
     return std::move(answer.runs);
-  // The master timed out, and asking the nodes did not find every block. Try the master again, but
-  // keep half of the remaining time for reading the blocks.
+  // The master timed out, and only some nodes were asked, so a stored block may have been missed.
+  // Try the master again, but keep half of the remaining time for reading the blocks.
   Deadline half = wait;
   half.deadline -= (wait.deadline - monotonic_now()) / 2;
   return locate_by(keys, false, wait, {}, half).runs;
@@ -207,8 +207,8 @@ std::optional<wire::Located> ClusterMap::ask_in_turn(wire::Locate message,
 std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const Deadline& wait) {
   const Nanos load_ttl = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
                                     timing.cluster.load_ttl_min, timing.cluster.load_ttl_max / 2);
-  // A remove() call must know which nodes have an SSD. Before wire version 4, masters report this
-  // only in the full node list. A map_version of 0 requests that list.
+  // A remove() call must know which nodes keep blocks across a restart. Before wire version 4,
+  // masters report this only in the full node list. A map_version of 0 requests that list.
   message.map_version =
       message.wants_membership && master_->wire_version() < 4 ? 0 : map_version_.load();
   message.wants_states = monotonic_now() - loads_at_.load() > load_ttl;

@@ -221,7 +221,7 @@ ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
   unheard_.clear();
   for (const MemberPtr& member : members_) {
     // After a failover, the new master may not know all nodes yet. Keep the nodes that it does not
-    // list, because they may still join it.
+    // list, because they may still join it. That is unnecessary if the master persists its list.
     if (member->listed_by == master || located.durable ||
         std::ranges::count(fresh, member->node.epoch, epoch_of) > 0)
       continue;

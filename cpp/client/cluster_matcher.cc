@@ -12,8 +12,8 @@ std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
   return shards;
 }
 
-// Builds the result of a prefix match from a list of block locations. `held_max` limits the length
-// of the match.
+// Builds the result of a prefix match from one TP rank's block locations. A block is a hit only if
+// every rank has stored it, so the caller limits the length of the match with `held_max`.
 Matched matched_in(const std::vector<ClusterMap::Run>& runs, size_t held_max) {
   Matched matched{std::min(held_max, ClusterMap::num_blocks(runs)), 0, {}};
   for (const ClusterMap::Run& run : runs)

@@ -12,8 +12,8 @@ namespace {
 // A read of at least kParallelBytes contacts its nodes in parallel. Smaller reads are not worth the
 // extra threads.
 constexpr uint64_t kParallelBytes = uint64_t{1} << 20;
-// Leases are passed to another process as ids called tickets, one per node. In each ticket, bits
-// 0-15 hold its index, and bits 16-31 hold the number of tickets minus one.
+// Leases are passed to another process as ids called tickets, one per Piece (see below). In each
+// ticket, bits 0-15 hold its index, and bits 16-31 hold the number of tickets minus one.
 constexpr unsigned kPieceBits = 16;
 constexpr uint64_t kPieceMask = (1U << kPieceBits) - 1;
 
@@ -52,7 +52,8 @@ using LeasePiece = ClusterLeases::Piece;
 
 // Returns the batch's leases, grouped by node.
 std::span<LeasePiece> pieces_of(LeaseBatch& leases) {
-  // The cast below is safe only for a non-empty batch. An empty one may be of another type.
+  // The cast below is safe only for a non-empty batch. An empty one may have been created by a
+  // NodeClient, before the client connected to the cluster.
   if (leases.items.empty()) return {};
   return static_cast<ClusterLeases&>(leases).pieces;
 }

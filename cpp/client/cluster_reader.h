@@ -37,7 +37,7 @@ class ClusterReader {
   // and how many consecutive keys to request from it.
   std::pair<MemberPtr, size_t> cached_holder(Keys keys);
   // Asks the master which node to read the first key from, skipping nodes that have already failed.
-  // Returns the node and how many consecutive keys to request from it.
+  // Returns the node (null if there is none) and how many consecutive keys to request from it.
   std::pair<MemberPtr, size_t> located_holder(Keys keys, const Members& failed);
   void fail_over(Keys keys, const Memories& blocks, const CallLimits& limits, GetOutcome* outcome);
   bool has_local_node();

@@ -10,7 +10,7 @@ namespace kvstore {
 namespace {
 
 // PartOfRequest builds a request for a subset of a put's blocks.
-// REQUIRES: for blocks of a prompt, the indices in `items` are consecutive.
+// REQUIRES: if `whole.chain` is set, the block indices in `items` are consecutive.
 struct PartOfRequest {
   PartOfRequest(const PutRequest& whole, std::span<const size_t> items) : request(whole) {
     if (items.size() == whole.lengths.size()) return;

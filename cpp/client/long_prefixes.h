@@ -65,7 +65,8 @@ class LongPrefixes {
                         const CallLimits& limits);
   void keep(LongPrefix prefix, const PutRequest& request);
 
-  // Marks a prefix as recently used, by sending each key to its node. The node `except` is skipped.
+  // Marks a prefix as recently used, by sending each key to its node. The node at the address
+  // `except` is skipped, because it received the put and has already marked its blocks.
   void touch_whole(KeySpan prefix, const std::string& except, const CallLimits& limits);
 
  private:

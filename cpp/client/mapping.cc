@@ -108,7 +108,7 @@ bool Mapping::populate(uint64_t backed, const std::function<bool()>& interrupted
     // Despite its name, MADV_POPULATE_READ prepares these pages for writing too. It is four times
     // as fast as MADV_POPULATE_WRITE. If it fails, the pages simply fault in on first use.
     madvise(memory() + done, step, MADV_POPULATE_READ);
-    // The node may have just died. If its memory is no longer needed, free these pages again.
+    // If the node has just died, pre-faulting may have reallocated freed pages. Free them again.
     if (pages_unneeded()) free_pages(memory() + done, step);
     if (populated.compare_exchange_strong(done, done + step)) done += step;
   }

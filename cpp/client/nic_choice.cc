@@ -69,7 +69,8 @@ std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Hom
     }
   }
   // Rank the local NICs. The least used NIC comes first, to spread the traffic. Ties are broken by
-  // the user's list of NICs, and then by the kernel's routes.
+  // the user's list of NICs, and then by the kernel's routes. If the kernel uses one NIC for
+  // several of the node's addresses, affinity outranks the kernel's choice.
   const auto rank = [&](const Pairing& one) {
     const auto& [address, via, nic, is_usual] = one.choice;
     return std::tuple(num_chosen[nic], !home.chooses(nic), !(is_usual && num_usual[nic] == 1),

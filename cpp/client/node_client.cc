@@ -257,7 +257,8 @@ std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
   if (exchange.ok()) exchange.call(message, &granted, false);
   const Io io = exchange.finish();
   if (take_granted(*grants, io, std::move(granted)) && !request.is_confirmed()) {
-    // The caller has cancelled the put. Free the slots now, so that the next put can use them.
+    // The master did not confirm that the blocks are new. Abort now, so that the caller's next put
+    // can use the slots.
     commit_by(limits, *grants, 0, Status::kCancelled);
     std::ranges::fill(grants->statuses, Status::kCancelled);
   }
@@ -413,7 +414,8 @@ std::vector<bool> NodeClient::exists(std::span<const BlockKey> keys) {
   return {held.begin(), held.end()};
 }
 
-// Returns which of the keys exist. The same round trip fetches the namespace's current version.
+// Returns which of the keys exist. An Exists reply lacks the namespace's current version, so an
+// empty Match request fetches that version in the same round trip.
 std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
   wire::Held held;
   wire::Matched matched;

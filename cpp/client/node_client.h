@@ -1,8 +1,8 @@
 // NodeClient is the Transport to one node in another process. It sends the protocol's messages, and
 // a DataPath moves the block bytes.
 //
-// The default timeout for most methods is ClientOptions::timeout. If the node does not answer, some
-// methods return a failure and others throw system_error.
+// Most methods without CallLimits time out after ClientOptions::timeout. If the node does not
+// answer and the return type cannot express that, the method throws system_error.
 // Threads: all methods are thread-safe.
 #pragma once
 
