@@ -245,8 +245,8 @@ class Leases {
 
   const std::shared_ptr<Store> store_;
   std::shared_ptr<Transport> transport_;  // transport_ is null once the lease has been released.
-  // This refers to the same object as transport_, but release() does not reset it. It is valid as
-  // long as the store is open.
+  // This refers to the same object as transport_, and is valid while the store is open. Methods use
+  // it because release() may reset transport_ from another thread.
   Transport& maker_ = *transport_;
   std::shared_ptr<LeaseBatch> batch_;  // batch_ holds the leased blocks until release() is called.
   std::vector<uint64_t> lengths_;
@@ -344,7 +344,7 @@ class Grants {
 // ---- creating leases and grants -----------------------------------------------------------------
 
 // Calls `open` to lease or reserve blocks. Returns the transport that was used, and the blocks. The
-// caller must release the blocks through that same transport.
+// caller must release the blocks through that transport, even if the store has switched to another.
 auto open_batch(const Store& store, const Store::Call& call, const auto& open) {
   return call.run(store.should_release_gil(0), [&](Transport& to) {
     return std::pair(std::shared_ptr<Transport>(call.choice(), &to), open(to));

@@ -40,8 +40,9 @@ class Exposure {
   // Returns the UCX context for NIC number `nic`. If the number is out of range, returns a
   // general-purpose context, which is null until it has been opened.
   std::shared_ptr<Fabric> fabric(uint8_t nic);
-  // Returns the UCX addresses and remote keys that a client needs to read the pool. While the pool
-  // is still being registered, no keys are returned, and the client must ask again.
+  // Returns the UCX addresses and remote keys that a client needs to read the pool. Starts
+  // registering the pool if necessary. Until that finishes, the result is nullopt or has no keys.
+  // After nullopt, the caller must retry. After a result without keys, the client asks again.
   std::optional<wire::Reached> reach(bool by_nic, bool in_pieces);
 
   // num_probes is the number of RDMA connection tests that clients are running right now.

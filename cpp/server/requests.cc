@@ -500,8 +500,8 @@ class NodeService final : public Service {
  private:
   const RequestContext context_;
   HitStatsRequests hit_stats_;
-  // `data_` is this client's own descriptor for the shared memory. It carries a file lock, which
-  // lets a restarted node see that the client still maps the memory.
+  // `data_` is this client's own descriptor for the pool, and is set only if the pool survives
+  // restarts. Its file lock lets a restarted node see that the client still maps the memory.
   Descriptor data_;
 };
 

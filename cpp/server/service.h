@@ -31,8 +31,9 @@ struct Reply {
   }
   std::vector<std::span<const uint8_t>> payload;
   std::function<void()> sent;  // This callback runs once the payload has been sent or abandoned.
-  // This callback runs if the connection breaks and the client may have missed this reply. Set it
-  // only if the reply grants something that the client must release, such as a lease.
+  // This callback runs if the connection closes and the client may have missed this reply. Only a
+  // later message proves receipt, so set the callback only if the client must send one, for example
+  // to release a lease.
   std::function<void()> unheard;
   // If set, the payload's memory stays in use until the client confirms receipt with a Ping or
   // disconnects. The `sent` callback is delayed until then.

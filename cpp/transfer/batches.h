@@ -73,8 +73,9 @@ struct GrantBatch {
   uint8_t replicas = 1;
   std::vector<Status> statuses;
   std::vector<Item> items;
-  // `skipped` holds the keys of the prompt's earlier blocks. The put must not evict those blocks,
-  // so it marks them as recently used on every retry.
+  // `skipped` holds keys of the prompt's earlier blocks, but only if the put lacks space or
+  // adaptive eviction is on. Each retry marks those blocks as recently used, so that the put does
+  // not evict them. The commit passes the keys to the eviction policy.
   std::vector<BlockKey> skipped;
   // If skipped[0] is block 5 of the prompt, `skipped_depth` is 5.
   size_t skipped_depth = 0;

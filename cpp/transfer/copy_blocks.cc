@@ -58,8 +58,8 @@ void add_units(size_t item, ByteRange range, uint64_t length, uint64_t part_byte
 
 enum class Direction { kWrite, kRead };
 
-// This function pre-faults memory by reading it. Writing would be slower, because a write fault
-// maps only one page, while a read fault maps several.
+// This function pre-faults memory for a write by reading it. A write fault maps only one page,
+// while a read fault also maps the surrounding pages, and makes them writable.
 void enter_by_reading(std::span<const uint8_t> memory) {
   for (size_t at = 0; at < memory.size(); at += kAroundBytes)
     static_cast<void>(*static_cast<const volatile uint8_t*>(&memory[at]));
@@ -96,8 +96,8 @@ class Pieces {
 };
 
 // This class copies a block through a small staging buffer. It is used for blocks with many tiny
-// fragments, such as interleaved attention heads. Staging is 1.4 times as fast as copying one head
-// at a time.
+// fragments, such as interleaved attention heads. The fragments can then be read in address order,
+// which is 1.4 times as fast as copying one head at a time.
 template <Direction direction>
 class Gathered {
  public:

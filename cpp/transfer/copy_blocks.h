@@ -42,7 +42,8 @@ std::vector<size_t> find_corrupt(uint8_t* segment, Copier& copier,
 // the callback must support all strided ranges.
 using ReadLeased = std::function<GetOutcome(size_t first, const Memories& blocks, ByteRange)>;
 // Reads a byte range of every leased block through the `read` callback. The range may be strided,
-// for example 1 KiB out of every 4 KiB. Set `strides` if the callback supports such ranges.
+// for example 1 KiB out of every 4 KiB. Set `strides` if the callback supports strided ranges that
+// are aligned to checksum boundaries.
 GetOutcome read_range(const LeaseBatch& leases, const Memories& blocks, ByteRange range,
                       bool strides, const ReadLeased& read);
 
