@@ -126,8 +126,9 @@ class Segment {
   int header_fd_ = -1;
 };
 
-// Splits a block's bytes [first, end) into contiguous pieces, and calls `use` for each one. A piece
-// never crosses a multiple of `part_bytes`, where a new checksum begins.
+// Splits a block's bytes [first, end) into contiguous pieces, and calls
+// use(part_index, piece, is_last_piece_of_part) for each one. A piece never crosses a multiple of
+// `part_bytes`, where a new checksum begins.
 template <class Use>
 void for_each_piece(uint8_t* segment, std::span<const Extent> extents, uint64_t first, uint64_t end,
                     uint64_t part_bytes, Use&& use) {

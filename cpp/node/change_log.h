@@ -12,8 +12,8 @@ namespace kvstore {
 
 struct StripeChanges {
   uint32_t stripe = 0;
-  // `events` normally lists only changes. If `whole` is true, it lists every block in one shard of
-  // the block table.
+  // `events` normally lists only changes. If `whole` is true, it lists every block in this stripe
+  // of the block table.
   bool whole = false;
   StripeItems<BlockEvent> events;
   StripeItems<EvictionRecord> eviction_records{};

@@ -101,7 +101,7 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
 }
 
 // Tries to free 2 MiB by defragmenting the slots of other sizes. Returns kStuck if plenty of space
-// is free but cannot be defragmented.
+// is free but cannot be defragmented. Evicting more blocks of those sizes would then not help.
 Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   constexpr uint64_t kStuckBytes = 3 * kFrameBytes;
   Pool::Holes spare = pool_.holes();
@@ -281,6 +281,7 @@ bool Evictor::refill_reserves() {
       if (evict_by_plan(shape, {})) continue;
       if (can_wait && victims_.plan_decides()) break;
       // Prefer to evict blocks of another size if they are older than every block of this size.
+      // Otherwise a size with only new blocks would lose data that was just put.
       found = evict_other_frame(shape.size_class, {victims_.oldest_of(shape.size_class)}) ||
               evict_one({kNoStamp, nullptr, shape.size_class}, {});
     }

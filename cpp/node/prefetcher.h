@@ -1,7 +1,8 @@
 // While a request waits in an engine's queue, Prefetcher loads its blocks from SSD into DRAM.
 //
 // Blocks that are prefetched but not yet read may fill at most a quarter of the DRAM pool. This
-// leaves room for other blocks. A prefetch request expires after a minute.
+// leaves room for other blocks. At that limit, prefetching waits until earlier blocks are read. A
+// prefetch request expires after a minute.
 // Threads: any. The prefetch thread starts on first use.
 #pragma once
 

@@ -56,8 +56,8 @@ class ReplicationState {
   void begin_drain(Replicas::Scope scope);
   void cancel_drain();
   void note_drain(uint32_t number, const wire::DrainProgress& progress);
-  // Records which blocks of this draining node have reached other nodes. The master finds these
-  // blocks by repeated scans, and each scan replaces the previous list.
+  // Records which blocks of this draining node have reached other nodes. The node scans its blocks
+  // repeatedly, and a new `scan` number discards the earlier records.
   void note_moved(uint64_t scan, std::span<const BlockKey> keys);
   // Returns and clears the list of blocks that this draining node has moved to other nodes. The
   // list is filled only when an operator asked for the drain.

@@ -37,8 +37,8 @@ struct SessionLimits {
   uint64_t stuck_bytes_max = 0;
   std::function<uint64_t()> random;
   std::atomic<uint64_t> view_bytes{0};
-  // `num_needs` points to a reference count in shared memory. It is nonzero while clients read
-  // blocks directly from the pool. The pool's memory then stays allocated, even if the node dies.
+  // `num_needs` points to a reference count in shared memory, which includes local clients' leased
+  // prefix hits and zero-copy views. While it is nonzero, the pool's memory outlives the node.
   std::atomic<uint32_t>* num_needs = nullptr;
   // True while the node shuts down for a warm restart. Local clients may still be using their slots
   // in shared memory, so those slots must not be freed.
@@ -78,9 +78,9 @@ class Session {
   // Tries again to reserve the slots that a put still lacks, and returns whether it made progress.
   // If `unwritten` is true, evicted blocks may be dropped when the SSD is too busy to take them.
   bool reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwritten = false);
-  // Finishes a put, and returns one status per block. The blocks before index `end` become visible
-  // to readers, and the rest are discarded. Returns nullopt if the put is unknown or still being
-  // written.
+  // Finishes a put, and returns one status per block. The fully written blocks before index `end`
+  // become visible to readers. Blocks from `end` on are discarded with the status `otherwise`.
+  // Returns nullopt if the put is unknown or still being written.
   std::optional<std::vector<Status>> commit(const Id& id, size_t end, Status otherwise);
   // Cancels a put and frees its slots. Another request may still be reading GrantBatch::statuses,
   // so neither abort() nor commit() may modify that field.
@@ -156,7 +156,7 @@ class Session {
   // session is used.
   bool maps_pool = false;
   // A client holds this file lock while it has the pool mapped. After a node restart, the lock
-  // shows whether the client is still alive (manifest.h). Set it before using the session.
+  // shows whether the mapping still exists (manifest.h). Set it before using the session.
   uint64_t mapping_lock = 0;
   // Returns every slot that the session has reserved or leased, with its length.
   std::vector<std::pair<SlotId, uint64_t>> slots() const;
