@@ -104,18 +104,22 @@ class BlockTable {
   std::optional<Found> lease(const BlockName& name, Stamp stamp, bool used = true);
   // Raises the block's target replica count to at least `replicas`.
   void want(const BlockName& name, uint8_t replicas);
-  // Updates a block's last-access time when the master reports an access to another replica.
+  // Updates a block's last-access time when the master reports an access to another replica. The
+  // update is not reported back to the master.
   void refresh(const BlockName& name, Stamp stamp, uint8_t replicas);
   void lease_again(EntryRef ref);  // REQUIRES: the entry is already leased.
   void release(EntryRef ref);
 
-  // Protects a block from eviction until unpin(). `*generation` receives an id for this block. With
-  // that id, unpin() can tell the block from a later one that has the same key.
+  // Protects a block from eviction until every pin() has had its unpin(). `*generation` receives an
+  // id with which unpin() can tell this block from a later one that has the same key.
   bool pin(const BlockKey& key, const Namespace& space, uint64_t* generation = nullptr,
            uint64_t* bytes = nullptr);
   bool unpin(const BlockKey& key, const Namespace& space, uint64_t generation = 0);
-  // Sets or releases a persistent pin, and returns false on failure. `moved` skips the quota check,
-  // and is meant for pins that come from another node or from before a restart.
+  // Sets or releases a persistent pin. Returns false if the block is not in DRAM, the pin is
+  // refused, or there is no pin to release.
+  //
+  // Set `moved` for a pin that comes from another node or from before a restart. Such a pin may
+  // exceed the tenant's pin quota, but not the fraction of the pool that a tenant may pin.
   bool keep(const BlockKey& key, const Namespace& space, bool kept, bool moved = false);
   // Releases the block's persistent pin. A pinned replica may still be on its way from another
   // node, so the unpin is remembered and applied to that replica when it arrives.
@@ -141,8 +145,8 @@ class BlockTable {
     bool pinned, kept;
     const std::string& text;
   };
-  // Calls `visit` once for each readable block in one stripe (1/64 of the table). The scan may not
-  // see changes that other threads make while it runs.
+  // Calls `visit` once for each readable block in one stripe (1/64 of the table). The scan releases
+  // the stripe's lock periodically, so it may miss a new block or report an outdated tier.
   void scan(uint32_t number, const Namespace* only, bool with_tier,
             const std::function<void(const Scanned&)>& visit) const;
   bool wants_replicas() const { return uses_.is_wanted() || tier_index_.has_restored_replicas(); }

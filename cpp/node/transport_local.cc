@@ -458,7 +458,7 @@ uint32_t LocalTransport::clear(uint32_t to) {
   return version;
 }
 
-// Waits until all earlier removals are durable. Throws NotJournaled on timeout.
+// Waits until a restart cannot bring removed blocks back. Throws NotJournaled on timeout.
 void LocalTransport::wait_journaled(Nanos timeout) {
   if (!node_->make_removals_last(timeout)) throw NotJournaled();
 }

@@ -34,7 +34,7 @@ class WarmRestart {
   void restore_namespaces();
   bool pending() const { return pending_.load(); }
   // Prevents a block from being restored, because a client is removing it. Returns true if the
-  // block had a persistent pin. Call this before BlockTable::remove().
+  // block would have been restored with a persistent pin. Call this before BlockTable::remove().
   bool note_removal(const BlockKey& key, const Namespace& space);
   // Prevents a namespace's blocks from being restored. Call this before BlockTable::remove_all().
   void note_removal_of_all(const Namespace& space);

@@ -26,7 +26,7 @@ class LruShadow {
     }
   }
   // Takes a block out of the simulated cache, or returns false on a miss. `since` is the block's
-  // last-access time. A prompt's blocks must be taken from first to last.
+  // last-access time. Take a prompt's blocks in order, so that the misses fall on its last blocks.
   bool take(Ticks since) {
     Use* const use = find(since);
     if (use == nullptr || use->blocks == 0) return false;

@@ -7,8 +7,8 @@
 //   - *evict first*, for blocks whose space will soon be needed.
 // The nodes ignore the hints whenever plain LRU works better (policy_selector.h).
 //
-// The Plan class measures the cache's capacity in blocks rather than bytes. The capacity is the
-// number of stored blocks plus the number that still fit.
+// The Plan class measures the cache's capacity as the number of stored blocks plus the number that
+// still fit. It therefore need not know about block sizes or replicas.
 //
 // A tenant at its quota may evict only its own blocks. Its evictions are therefore planned
 // separately, in a partition of the cache called a *share*.

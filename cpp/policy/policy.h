@@ -132,8 +132,9 @@ class Policy {
   bool rises(uint32_t id, bool used) const {
     return used && list_numbers_[id] + 1U < num_lists_ && !rule_.planned;
   }
-  // An Anchor is a bookmark in an LRU list. It marks where a long prompt's blocks are, so that the
-  // prompt's next block can be inserted there without a long search.
+  // A block that is appended to a prompt inherits the prompt's old access time, so it belongs deep
+  // inside an LRU list (node/registered_prefixes.h). An Anchor marks that place for a long prompt,
+  // which saves a slow search.
   struct Anchor {
     uint32_t id = kNone;
     const List* list = nullptr;

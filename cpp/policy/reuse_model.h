@@ -70,8 +70,8 @@ class ReuseModel {
     // initial guess, `prior`. `prior_blocks` says how many samples that guess is worth.
     Bins rates(const Bins& prior, double prior_blocks) const;
   };
-  // A Cohort is a group of blocks that were last accessed at about the same time. The model tracks
-  // these groups instead of single blocks.
+  // A Cohort is a group of blocks that were last accessed at about the same time. It covers the
+  // time from `since` to the start of the next cohort.
   struct Cohort {
     Ticks since;
     int64_t blocks;
