@@ -33,8 +33,8 @@ namespace {
 // kRoundBytesMin is the minimum chunk size when a transfer is split over several RDMA paths.
 constexpr uint64_t kRoundBytesMin = uint64_t{512} << 10;
 
-// This struct describes one chunk of a transfer: the blocks [first, end). A chunk always fits into
-// one staging buffer.
+// This struct describes one chunk of a transfer: the same byte range of blocks [first, end). A
+// chunk holds at most kStagingBufferBytes, unless a single checksummed part is larger.
 struct Round {
   size_t first, end;
   ByteRange range;
@@ -416,8 +416,8 @@ class UcxPath final : public DataPath {
     return buffer.slots.on_gpu;
   }
 
-  // Asks the node to verify the checksums of the leased blocks. Returns false if the node has
-  // revoked the lease.
+  // If any block of the chunk may be corrupt, asks the node to verify the checksums. Returns false
+  // if the node has revoked the lease.
   bool verify_at_node(const RemoteLeases& leases, size_t first, const Round& round, bool unseen,
                       const Memories& blocks, const CallLimits& limits, GetOutcome* outcome) {
     // `unseen` means that GPUDirect bypassed the client's checksum test. In that case, even a block

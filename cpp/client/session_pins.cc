@@ -8,7 +8,7 @@ namespace {
 // Sends an unpin to one node.
 Io unpin_at(NodeSession& session, const SessionPins::Place& place, std::vector<BlockKey> keys,
             wire::Applied* applied) {
-  // If the session that made the pin has ended, the pin is already gone, so send nothing. An old
+  // A pin without a TTL ends with its session, so send nothing if that session has ended. An old
   // node (before wire version 5) could otherwise release a persistent pin by mistake.
   if (place.owner == 0 && session.incarnation() != place.incarnation) return Io::kDone;
   Exchange exchange(session, session.default_wait());

@@ -61,7 +61,7 @@ class Transfers {
   static constexpr size_t kFinishedMax = 65536;
 
   // Prefix lookups, loads and saves each have their own queue and worker threads. Loads have
-  // priority, so a save pauses while any load is pending.
+  // priority, so a save pauses for a limited time while any load is pending.
   enum class Kind : uint8_t { kMatch, kLoad, kSave };
 
   Transfers() = default;
@@ -77,8 +77,8 @@ class Transfers {
   // Returns the time limits for a background call. If `idle` is true, the call does not time out
   // while any background transfer is making progress.
   CallLimits in_background(CallLimits limits, Kind kind, bool idle);
-  // Marks a save as urgent, and moves it ahead of the other saves. Until it finishes, loads lose
-  // their usual priority over saves.
+  // Marks a save as urgent, and moves it ahead of the ordinary saves. Until it finishes, no save
+  // pauses for loads, so that a worker becomes free for it. wait() calls this too.
   void hurry(Transfer& transfer);
   // Waits for the transfer, and returns false on timeout. After a successful wait, drain() no
   // longer returns the transfer.

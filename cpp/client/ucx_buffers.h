@@ -23,8 +23,9 @@ class UcxBuffers {
     std::shared_ptr<void> loan{};  // The buffer is released when this pointer is destroyed.
     explicit operator bool() const { return slots.memory != nullptr; }
   };
-  // Borrows a staging buffer for one transfer, or returns an empty Buffer if RDMA registration
-  // fails. `path` selects the local NIC (nullopt for TCP). `gpu` is null for blocks in host memory.
+  // Borrows a staging buffer. `path` selects the local NIC (nullopt for TCP), and `gpu` is null for
+  // blocks in host memory. If the NIC cannot register a buffer, the path is marked as failed and
+  // the result is empty.
   //
   // REQUIRES: the GPU's CUDA context is current. Otherwise UCX 1.16 to 1.18 treats GPU memory as
   // host memory.

@@ -80,7 +80,8 @@ inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos time
   };
 
   UpsertView view = io.look(items);
-  // If all the keys are new, skip the removal of old values. This saves a round trip to every node.
+  // If all the keys are new, skip the removal of old values, which costs a round trip to every
+  // node. All nodes must still confirm afterwards that they hold no conflicting value.
   if (view.quiet && !view.any_held) {
     if (!view.needs_counter || view.counter_raised || io.raise_counter()) put_and_keep_conflicts();
     if (items.empty()) return items;
