@@ -296,7 +296,8 @@ void Curve::replay(const wire::SampledMatch& match) {
 Curve::Ratios Curve::calibrated(Ratios ratios) const {
   constexpr size_t kToday = 2;
   // kSlideMax limits how far the simulated hit ratios are corrected. A large correction could hide
-  // a serious error in the simulation.
+  // a serious error in the simulation. The unit is the distance between two points of the curve, so
+  // 0.3 is about a fifth of the capacity.
   constexpr double kSlideMax = 0.3;
   const double real = 1 - really_missed_ / asked_;
   const bool down = real < ratios[kToday];

@@ -35,8 +35,8 @@ class HitStats {
     std::atomic<uint32_t> block_tokens{0};
     std::atomic<uint64_t> dram_hits{0}, ssd_hits{0};
     std::array<std::atomic<uint64_t>, kNumCauses> missed{};
-    // These counters record how many blocks were requested and found in prefix lookups. They cover
-    // only the lookups that this server answered itself.
+    // These counters record how many blocks were requested and found in prefix lookups. They
+    // exclude the lookups that engine adapters count themselves and report later.
     std::atomic<uint64_t> match_requested{0}, match_hits{0};
     std::atomic<Nanos> next_mark{0};
     // HitStats::mutex_ guards the fields below.
@@ -64,7 +64,8 @@ class HitStats {
   Nanos period(Nanos now) const { return now - eviction_records_.start(); }
   // Explains why the first key in `missing` is not in the store.
   //
-  // Set `named_only` to ignore the eviction records whose namespace is unknown.
+  // Set `named_only` to ignore the eviction records whose namespace is unknown. The blocks of lost
+  // nodes are then ignored too, because the master does not know their namespace.
   wire::Explained explain(const Space& space, Keys missing, bool named_only, Nanos now) const;
   // Records why a block left the store. Use this method if the block's namespace is unknown.
   void add_unnamed(const BlockKey& key, Cause cause, Nanos now);

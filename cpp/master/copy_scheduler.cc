@@ -73,7 +73,8 @@ void CopyScheduler::on_event(Member& member, Members::Event event) {
 }
 
 // When a node leaves or fails, this function schedules a scan for under-replicated blocks. The scan
-// repairs them if `repairs` is true, and otherwise only counts them.
+// repairs them if `repairs` is true, and otherwise only counts them. Counting is enough after a
+// complete drain, which has already made the copies.
 void CopyScheduler::on_loss(bool repairs) {
   for (Away& away : away_) away.needs_repair |= repairs;
   for (const auto& [number, member] : members_.table()) {

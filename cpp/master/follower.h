@@ -38,7 +38,7 @@ class Follower {
     changes_ = {};
   }
   // Removes and returns the queued changes, oldest first. Returns nullopt if changes were lost, in
-  // which case the subscriber must resync.
+  // which case the subscriber must resync. Changes made after this call are queued in either case.
   std::optional<std::vector<Change>> take() {
     const std::lock_guard lock(mutex_);
     num_events_ = 0;

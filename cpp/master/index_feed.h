@@ -31,7 +31,8 @@ class IndexFeed {
   //
   // REQUIRES: every delta.stripe < kStripes, and `begins` is set at most once per stripe.
   Applied apply(Member& member, std::span<const StripeDelta> deltas, uint64_t join);
-  // Hides a restarting node's blocks from lookups, but leaves them in the index.
+  // Hides a restarting node's blocks from lookups. They stay in the index, even after end(), until
+  // CopyScheduler removes them.
   void hide(Member& member);
   void end(Member& member);  // Removes the member's blocks from the index.
   // Subscribes to all later index changes. Dropping the result ends the subscription.

@@ -26,7 +26,8 @@ class Leadership {
     return {term_, now < leads_until_, now < knows_versions_until_};
   }
   // Records the result of a leader election. Returns true if this master has just become the
-  // leader. Leadership expires at `leads_until`, so a master that hangs cannot remain the leader.
+  // leader. `leads` and `knows_versions` each expire at the given deadline, so that a master that
+  // was paused does not wake up still trusting them.
   bool set(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now) {
     const std::lock_guard lock(mutex_);
     const bool begins = now < leads_until && (now >= leads_until_ || term_ != term);

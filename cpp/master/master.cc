@@ -71,8 +71,8 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   auto lock = members_.lock();
   for (const NodeNumber number : members_.tick(now)) {
     const Member& member = *members_.find(number);
-    // Only the leader may remove a node that has timed out. A standby master might simply have lost
-    // its own network connection.
+    // Only the leader may remove a timed-out node from the persisted node list. A standby master
+    // might simply have lost its own network connection.
     if (!leadership.state(now).leads &&
         registry.member_records().find(member.node.epoch) != nullptr)
       continue;
@@ -258,7 +258,7 @@ void Master::update(Member& member, const wire::Report& report, uint16_t version
 }
 
 // Records why a node evicted blocks, so that later cache misses can be explained. This must run
-// before the blocks are removed from the index.
+// before the blocks are removed from the index, or a concurrent miss would find no cause.
 void Master::note_eviction_records(const wire::Report& report, std::span<const StripeDelta> deltas,
                                    uint16_t version, Nanos now) {
   for (const EvictionRecord& eviction_record : report.eviction_records)
@@ -285,8 +285,8 @@ void Master::relay(const wire::Report& report, uint16_t version, wire::Reported*
     other_masters.add(matches, version, now);
     hit_stats.curve.hear(matches.samples, now);
   }
-  // The leader plans evictions from the prompts that clients look up, and needs to see them early.
-  // A standby master therefore forwards its prompts at once, through this node.
+  // The leader plans evictions, and must see each prompt before the prompt is fully stored. A
+  // standby master therefore forwards its prompts at once, through this node.
   if (reply->leads) {
     for (const wire::Prompt& prompt : report.prompts) evictions.add(prompt, now);
   } else if (report.planned_bytes > 0) {

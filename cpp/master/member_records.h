@@ -16,8 +16,8 @@
 // The master remembers which keys were removed while a node was offline, up to a limit. Beyond that
 // limit, the returning node must drop whole namespaces, or even all its blocks.
 //
-// The master remembers only a limited number of expired nodes (kAwayMax). If a forgotten node
-// returns, it must empty its disks, because they may hold blocks that clients have removed.
+// The master keeps at most kAwayMax records of expired nodes. If a node returns after its record
+// was erased, it must empty its disks, because they may hold blocks that clients have removed.
 //
 // Each disk stores the cluster's id(), so the master can tell a returning disk from a new one.
 //
@@ -106,13 +106,13 @@ class MemberRecords {
 
   // ---- missed removals
   // Returns the offline nodes for which the master must save a remove or unpin request. `digest`
-  // identifies the request's namespace.
+  // identifies the request's namespace. A node that will drop that namespace anyway is left out.
   std::vector<uint64_t> to_defer_for(const std::string& digest, bool unpins = false) const;
   // Saves a client's remove request until the offline nodes return. To learn whether the request is
   // persisted yet, pass the returned number to has_read().
   uint64_t defer(const std::string& tenant, const std::string& digest, wire::Defer request);
-  // Saves a request that makes a node drop many blocks at once. Returns true once the request is
-  // persisted.
+  // Saves a request that makes a node drop many blocks at once. Returns true if the request is
+  // already persisted.
   //
   // `digest` selects the blocks to drop. It is a namespace's digest, wire::Missed::kDisks (all
   // blocks on SSD), or wire::Missed::kEverything.
