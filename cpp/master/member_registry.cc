@@ -399,7 +399,8 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
     }
     const uint64_t epoch = member->node.epoch;
     const MemberRecords::Record* const record = member_records_.find(epoch);
-    // Remove unresponsive nodes that have left the cluster, according to the state store.
+    // Remove unresponsive nodes that have left the cluster, according to the state store. A node
+    // that still reports to this master stays, because its next report registers it again.
     if (!uses_grpc(*member) && member->node.suspect && !member_records_.is_absent(epoch) &&
         (record == nullptr || record->state != MemberRecords::State::kActive))
       members_.remove(number);

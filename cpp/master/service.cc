@@ -66,8 +66,8 @@ void find_runs(Master& master, const wire::Locate& message, wire::Located* locat
   });
 }
 
-// Looks up a prompt for a model with several KV cache groups. If the lookup counts toward the hit
-// statistics, this function leaves the first group's keys in message->keys.
+// Looks up a prompt for a model with several KV cache groups. Only the first group counts in the
+// hit statistics, so a counted lookup leaves that group's keys in message->keys.
 void find_writers(Master& master, wire::Locate* message, wire::Located* located) {
   const auto find = [&](const wire::Group& group, size_t first, std::span<uint16_t> writers,
                         bool is_prefix) {

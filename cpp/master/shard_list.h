@@ -46,7 +46,7 @@ class ShardList {
   std::span<const ShardReplica> all() const { return const_cast<ShardList*>(this)->all(); }
   size_t heap_bytes() const { return has_heap() ? heap().capacity * sizeof(ShardReplica) : 0; }
 
-  // Appends a replica. The list holds at most 65,535 replicas, and ignores any more.
+  // Appends a replica. A list with 65,535 replicas ignores any more, as it has enough for a hit.
   void add(ShardReplica replica) {
     const std::span<ShardReplica> before = all();
     if (!has_heap() && before.size() < own_.size()) {

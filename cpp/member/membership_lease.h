@@ -2,8 +2,8 @@
 // After the lease expires, the node's blocks may be stale, because clients may overwrite them
 // elsewhere (values/upsert_counter.h).
 //
-// To renew its lease, a node needs a reply from one master that can reach etcd. Without etcd, every
-// master must reply, because any of them could have removed the node.
+// Normally, one master's reply renews the lease. A master that has lost contact with etcd may not
+// know that the node was removed, so its reply counts only if all other masters reply too.
 //
 // All methods are thread-safe.
 #pragma once

@@ -33,8 +33,8 @@ class Reporter {
   // Returns why the master refused the node, or an empty string if the node has joined.
   std::string on_joined(const wire::Joined& joined, Nanos now);
 
-  // Returns the next report for the master. If there is none, the caller should sleep until a put
-  // wakes it (node/report.h). pause() gives the maximum sleep time.
+  // Returns the next report for the master. If there is none, the caller should sleep until it is
+  // woken, for example by a put (node/report.h). pause() gives the maximum sleep time.
   std::optional<wire::Report> next_report(Nanos now);
   // Applies a reply. Returns false if the master does not know this node, which must then rejoin.
   bool on_reply(wire::Reported reply, Nanos now);

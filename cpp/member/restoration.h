@@ -59,7 +59,7 @@ class Restoration {
   const LogEvent log_;
   const Nanos pool_expires_;
   std::atomic<bool> caught_up_{false};
-  // `round_` is the number of the first report to the masters after all blocks were restored.
+  // `round_` is the number of the first round of reports after all blocks were restored.
   std::atomic<uint64_t> round_{0};
   std::atomic<bool> is_reported_;
   mutable std::mutex mutex_;  // mutex_ guards the fields below.

@@ -341,8 +341,8 @@ class LaneList {
     return true;
   }
 
-  // Returns true if any two blocks overlap. With `two_sides`, the blocks form two groups, and only
-  // an overlap between the groups counts.
+  // Returns true if a block overlaps itself or another block. With `two_sides`, the blocks form two
+  // groups, and only an overlap between the groups counts.
   bool overlap(bool two_sides);
 
  private:

@@ -245,7 +245,7 @@ void Pool::break_frame(uint32_t frame) {
   Frame& record = frames_[frame];
   if (record.size_class == kLargeClass) {
     // The blocks in this 2 MiB frame are gone, but their allocations were kept for reuse. Release
-    // those allocations now.
+    // those allocations now. Releasing the last one frees the frame, which ends the loop.
     while (frames_[frame].kind == FrameKind::kCut) {
       const SlotId* const cells = record.cells.get();
       break_large(*std::find_if(cells, cells + cells_per_frame(kLargeClass),
