@@ -117,8 +117,9 @@ void Fabric::give_connection(std::shared_ptr<UcxConnection> connection) {
   drain();
 }
 
-// Closes connections that are no longer needed. A connection stays open while the peer is still
-// replying, because closing it would crash a peer that runs UCX 1.13.
+// Closes connections that are no longer needed. A peer on UCX 1.13 crashes if it replies on a
+// closed connection, so outstanding replies are received first. That wait ends if the connection
+// breaks or is silent for timing.network.rdma_drain.
 bool Fabric::drain() {
   const Nanos now = monotonic_now();
   const auto busy = [&](const std::shared_ptr<UcxConnection>& connection) {

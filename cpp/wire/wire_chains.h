@@ -51,8 +51,8 @@ struct Group {
   // `step` is the number of prompt keys that one block of this KV group spans. For example, with a
   // step of 4 the group uses every fourth key.
   uint32_t step = 1;
-  // Sliding-window attention needs only the tail of the matched prefix. `reach` is the length of
-  // that tail, counted in keys. Zero makes the server look up the whole prompt.
+  // Sliding-window attention needs only the tail of the prefix that the first KV group matched.
+  // `reach` is that tail's length in keys. Zero makes the server look up the whole prompt.
   uint32_t reach = 0;
   // The server looks for blocks stored at each of these tensor-parallel sizes, in order.
   std::vector<uint16_t> sizes{};

@@ -77,8 +77,8 @@ struct Locate {
   // The master uses these fields for its hit statistics. `block_tokens` is the number of tokens per
   // block. `held_max` limits the hit count to the prefix that the other TP ranks have cached.
   uint32_t block_tokens = 0, held_max = UINT32_MAX;
-  // A lookup may start in the middle of a prompt. `head` then holds the prompt's earlier keys,
-  // because the master's eviction policy needs the whole prompt.
+  // A lookup may start in the middle of a prompt. If `counted` is set, `head` then holds the
+  // prompt's earlier keys, because the master's eviction policy needs the whole prompt.
   std::vector<BlockKey> head{};
   void fields3(auto& c) { c.list(slow, kNodesMax)(block_tokens)(held_max).list(head); }
   // The client asks for the complete list of the cluster's nodes, because it is about to remove or
@@ -88,8 +88,8 @@ struct Locate {
   // of them.
   std::vector<Group> groups{};
   bool gaps = false;
-  // `rank` is the client's TP rank. The reply says which nodes hold this rank's blocks of the first
-  // KV group.
+  // `rank` is the client's TP rank. If `groups` and `counted` are set, the reply says which nodes
+  // hold this rank's blocks of the first KV group.
   uint16_t rank = 0;
   // `without` lists the nodes that the client cannot reach. The master ignores their blocks when it
   // looks up the KV groups.
@@ -135,8 +135,8 @@ struct Located {
   // If true, some offline nodes may still hold blocks. A client that removes blocks must then tell
   // the master, which tells those nodes when they return.
   bool any_forgotten = false;
-  // If true, the master keeps the node list in persistent storage, so the list is complete. This
-  // guarantee needs nodes with wire version 4 or later.
+  // If true, the master keeps the node list in persistent storage, and the nodes use wire version 4
+  // or later. Clients can then rely on the list once `complete_in` is zero.
   bool durable = false;
   // The master fills in `complete_in`, `forgotten` and `quiet` only if the client asks for them
   // with Locate::wants_membership.
@@ -229,8 +229,8 @@ struct Deferred {
   static constexpr Type kType = Type::kDeferred;
   // `error` says why the master could not save the client's request. It is empty on success.
   std::string error;
-  // `member_records` is a hash of the current node list. The client uses it to check whether a node
-  // joined while blocks were being removed.
+  // `member_records` is a hash of the current node list. If the list changed while blocks were
+  // being removed, the client may have missed a node, so it repeats the removal.
   uint64_t member_records = 0;
   void fields(auto& c) { c(error)(member_records); }
 };
