@@ -2,7 +2,8 @@
 // than the node's DRAM holds, and it overlaps copying with disk reads.
 //
 // A get first asks the node for all its blocks. If many of them are on SSD, the node returns only
-// those in DRAM, and marks the rest as recently used.
+// those in DRAM, and marks the rest as recently used. A block also stays on SSD if the node has no
+// free DRAM for it.
 //
 // Several threads fetch the blocks that are on SSD, a few MiB per request. This keeps the disks
 // busy while a thread is copying. Each thread releases its leases between requests.

@@ -27,8 +27,8 @@ class ReadCounts {
   // `hits` is the length of the matched prefix. Use this method for lookups that the server counts
   // itself.
   void matched(Keys keys, size_t hits);
-  // Sends a lookup's result to the server, for the hit statistics. Any status other than kMiss
-  // counts as a hit.
+  // Reports a lookup that the server has not counted itself. Any status other than kMiss counts as
+  // a hit.
   //
   // Set `chain` for a prefix lookup, in which the hits end at the first miss. Set `were_read` if
   // the client has already read the blocks.

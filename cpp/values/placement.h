@@ -92,8 +92,8 @@ inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, u
   }
 }
 
-// Steers a put towards nodes that have enough spare room. Memory counts as spare if adaptive
-// eviction does not need it for blocks worth keeping.
+// Steers a put towards nodes that have enough spare room, or else towards the node with the most.
+// Memory counts as spare if adaptive eviction does not need it for blocks worth keeping.
 inline void prefer_spare_room(std::span<Candidate> nodes, uint64_t bytes) {
   uint64_t most = 0;
   for (const Candidate& node : nodes) {

@@ -25,7 +25,8 @@ struct SessionTiming {
   // A node that misses a request's deadline may just be busy. The client waits at least this much
   // longer before it treats the node as down.
   Nanos silence = 100 * kMillisecond;
-  // A client waits at most this long to send a cleanup message, such as the release of a lease.
+  // A client waits at most this long to send a lease release, or its final messages when it closes.
+  // A release that times out is queued and sent later.
   Nanos goodbye = 100 * kMillisecond;
   // Before it unmaps a dead node's pool, a client waits up to this long for running copies to
   // finish.
