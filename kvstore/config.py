@@ -207,7 +207,7 @@ def parse_token(token: str | bytes | Path | None) -> bytes:
 
 
 def bearer(token: bytes) -> str:
-    """Returns the `authorization` header for a token. A binary token is hex-encoded."""
+    """Returns the `authorization` header. A token that is not printable ASCII is hex-encoded."""
     printable = token.isascii() and token.decode().isprintable()
     return f"Bearer {token.decode() if printable else token.hex()}"
 

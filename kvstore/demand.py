@@ -17,7 +17,7 @@ from kvstore import _core
 from kvstore.spec import OWN_MODELS, OWN_NAMESPACES, BlockSpec
 from kvstore.text import listed
 
-# `CAUSES` has the display text for each cause of a cache miss.
+# `CAUSES` describes each cause of a cache miss. Each text must fit after the words "The block".
 CAUSES: Final = {
     "not_stored": "was not stored",
     "evicted_dram": "was evicted from DRAM",
@@ -325,7 +325,7 @@ def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
 
 
 def traffic_s(demand: Demand) -> float:
-    """Returns how many seconds of traffic the store has seen, excluding idle time."""
+    """Returns how many seconds of traffic the hit ratio curve is based on, excluding idle time."""
     recent, window_s = demand.recent, demand.curve.window_s - demand.curve.idle_s
     # If nearly all traffic came in the last few minutes, count only those minutes.
     is_burst = _tokens_in(recent) > _NEARLY_ALL * demand.tokens

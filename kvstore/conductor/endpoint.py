@@ -170,7 +170,8 @@ class Endpoint:
         """Aborts requests that were sent to a sleeping engine, if another engine can serve them.
 
         Requests are numbered as they are sent. `since` is the number of the first request that may
-        have found the engine asleep.
+        have found the engine asleep. A request whose response has started cannot be retried, so it
+        keeps waiting.
         """
         for ended, (number, model) in self._recallable.items():
             if number >= since and not ended.done() and served_elsewhere(model):
@@ -287,7 +288,8 @@ class Endpoint:
 
         Calls `on_late` if the reply takes more than `late_s` seconds.
 
-        If the engine hangs, this method aborts all requests that are open there.
+        If the engine hangs, this method aborts all requests that are open there. If it only refuses
+        new connections, the open requests are kept, because they may still finish.
         """
         signs, asked = self._signs, asyncio.ensure_future(self._health())
         try:

@@ -84,7 +84,7 @@ def factors_of(
     """Fits `seconds` as a weighted sum of `terms`, and returns the non-negative weights.
 
     The fit minimises the squared relative errors. An error is relative to `seconds`, or to `units`
-    if that argument is given.
+    if that argument is given. Set numpy's `rcond` cutoff if the terms may be nearly collinear.
     """
     units = seconds if units is None else units
     columns = np.stack(terms, axis=1) / units[:, None]

@@ -84,7 +84,7 @@ class Engine:
     sent_s: float = -math.inf  # `sent_s` is when the conductor last sent the engine a request.
     # `generating_s` is when the engine's metrics last showed newly generated tokens.
     generating_s: float = -math.inf
-    # `failed_handover_s` says when a decode engine last failed to load this engine's KV.
+    # `failed_handover_s` says when this engine's prefill last gave a decode engine no usable KV.
     # KV transfer failures are tracked per API route and per set of decode engine namespaces.
     failed_handover_s: dict[tuple[str, tuple[bytes, ...]], float] = field(default_factory=dict)
     # `warned_s` is when the conductor last logged a warning about this prefill engine.
@@ -333,7 +333,7 @@ class Fleet:
             self.forget_cache(engine)
         engine.passed_s = now
         self.observe(engine, Event.PROBE_PASSED)
-        # Passing a health check does not mean that the engine is awake.
+        # Sleep reports are ignored while an engine is down, so apply the latest one now.
         if engine.says_asleep:
             self.observe(engine, Event.SLEEPS)
         if engine.queue.overdue(now):

@@ -88,7 +88,7 @@ class Holders:
         # `_strays` has the node addresses that were already logged as unknown to the master.
         self._strays: set[str] = set()
         self._replicating: dict[tuple[str, bytes], asyncio.Future[None]] = {}
-        # `replicated` counts the replication requests that the master has accepted.
+        # `replicated` counts the prefixes for which the master has ordered at least one copy.
         self.replicated = 0
 
     def _within(self, timeout_s: float) -> dict[str, Any]:
@@ -136,7 +136,7 @@ class Holders:
                 await self.look()
 
     def _leave(self, index: int | None = None) -> None:
-        """Switches to another master, and clears the cached node list."""
+        """Switches to another master. Prefix lookups are skipped until its node list arrives."""
         self._masters.fail_over(index)
         self._nodes, self._answers = [], False
 
@@ -210,6 +210,7 @@ class Holders:
 
     def _sources(self, engine: Identity, engines: Sequence[Identity | None]) -> list[Identity]:
         """Returns the namespaces that `engine` can load blocks from, each with its KV layout."""
+        # A namespace's block keys depend on the KV layout of the engine that writes to it.
         # If no known engine writes to a namespace, assume that it has the KV layout of `engine`.
         writers = {each.namespace: each for each in (*engines, engine) if each}
         return [

@@ -16,7 +16,7 @@ from kvstore.errors import InvalidArgument
 ROLES: Final = ("engine", "prefill", "decode")  # The role "engine" runs both prefill and decode.
 # For a URL such as dns+http://NAME:8000, each IP address of NAME is a separate engine.
 DNS: Final = "dns+"
-# A prompt may skip the prefill engines if it has fewer than this many uncached tokens.
+# A prompt with fewer uncached tokens than this is cheap enough to prefill on a decode engine.
 LOCAL_TOKENS: Final = 256
 # A request body has a size limit, because a huge body would use up memory and block the event loop.
 BODY_MAX: Final = "64MiB"

@@ -37,8 +37,9 @@ class Identity:
     namespace: bytes
     node: str  # `node` is the address of the engine's local store node.
     host: str  # If `node` is empty, the conductor looks for store nodes on this host.
-    # `groups` has an (index, block size, TP shards) tuple per KV cache group, in lookup order.
-    groups: tuple[tuple[int, int, int], ...]  # This is empty for an ordinary single-group model.
+    # `groups` has an (index, block size, TP shards) tuple per KV cache group, primary group first.
+    # If the engine reports no KV cache groups, the conductor assumes one ordinary group.
+    groups: tuple[tuple[int, int, int], ...]
     # Engines with different pipeline stages save to these namespaces. This engine can read them.
     other_splits: tuple[bytes, ...] = ()
 
