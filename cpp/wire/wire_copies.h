@@ -156,8 +156,8 @@ struct DryRun {
   uint32_t number = 0;
   uint64_t blocks = 0;  // The node holds this many blocks.
   uint64_t only_here = 0, only_here_bytes = 0;
-  // `young` counts the recently used blocks that a drain must move. Older blocks are left behind,
-  // because other nodes would only evict them.
+  // `young` counts the recently used blocks that exist only on this node. A drain leaves older
+  // blocks behind, because other nodes would only evict them.
   uint64_t young = 0;
   // This field counts the blocks that would survive without this node, but with too few replicas.
   uint64_t under_replicated_blocks = 0;

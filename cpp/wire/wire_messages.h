@@ -469,8 +469,7 @@ struct Apply {
   uint8_t operation = 0;
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(operation).list(keys); }
-  // Each block should have at least this many replicas. The node applies this setting when it marks
-  // a block as recently used.
+  // From now on, each block should have at least this many replicas.
   uint8_t replicas = 1;
   void fields2(auto& c) { c(replicas); }
   // If true, the client is a prefill engine. The node should keep the blocks until a decode engine

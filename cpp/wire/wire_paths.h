@@ -18,7 +18,8 @@ inline std::string nic_path(const std::string& nic) { return nic.empty() ? "ucx"
 // path works.
 struct Ping {
   static constexpr Type kType = Type::kPing;
-  // `path` identifies one of the node's TCP addresses or RDMA NICs (see kFirstNic).
+  // `path` identifies one of the node's TCP addresses or RDMA NICs (see kFirstNic). Unless `failed`
+  // is set, a TCP address must be the one that this connection uses.
   uint8_t path = kNoPath;
   bool failed = false;  // If true, the client has found that this network path no longer works.
   // `heard` is the number of the last reply that the client received on this connection. It tells

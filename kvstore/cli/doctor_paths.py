@@ -32,7 +32,10 @@ def nearest_nics(gpus: Sequence[str], root: str = "") -> Iterator[Finding]:
 
 
 def tried_paths(addresses: str, spec: kvstore.BlockSpec, secret: bytes) -> list[Finding]:
-    """Tests the TCP connection to each of a node's comma-separated `addresses`."""
+    """Tests the TCP connection to each of a node's comma-separated `addresses`.
+
+    A node with a single working address normally gives no findings.
+    """
     try:
         with kvstore.connect(
             addresses, spec, token=secret or None, transport="tcp", timeout_s=PROBES_S / 2

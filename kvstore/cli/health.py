@@ -113,6 +113,7 @@ def _own_problems(answer: _Answer) -> list[Problem]:
 def _with_unanswered(problems: list[Problem], errors: Mapping[str, KvstoreError]) -> list[Problem]:
     """Adds a health problem for each master that this command could not reach."""
     silent = [each for each in problems if each.cause == "master_silent"]
+    # Do not list a master twice if the cluster already reports it as unreachable.
     # Compare the lists by length, because a master's name in etcd may differ from its address.
     if len(errors) <= len(silent):
         return problems

@@ -117,8 +117,9 @@ def plan_command(
     ] = None,
 ) -> None:
     """Estimate how much prefill the store would save, for a range of sizes. Hits in the engines'
-    own caches do not count. The traffic comes from a running cluster or a trace. Give prices and a
-    prefill speed to find the cheapest size. With a trace, KVSTORE_ADDRESS is not read.
+    own caches are subtracted if they are known. The traffic comes from a running cluster or a
+    trace. Give prices and a prefill speed to find the cheapest size. With a trace, KVSTORE_ADDRESS
+    is not read.
 
     \b
     Examples:
