@@ -365,7 +365,7 @@ class Store:
     def _name_prompt(
         self, keys: KeysLike, skip: int = 0, *, saved: bool = False, needs_tail: bool = False
     ) -> None:
-        """Sends all of a prompt's keys to the adaptive eviction policy, without blocking.
+        """Reports a prompt's keys to the adaptive eviction policy, without blocking.
 
         The policy normally learns about prompts from lookups, but some engines look up only part of
         a prompt.
@@ -775,7 +775,7 @@ def _attach(node: _core.Node, spec: BlockSpec) -> _core.Store:
 
 
 def _matched_tokens(spec: BlockSpec) -> int:
-    """Returns the block size, in tokens, that `match_prefix` uses."""
+    """Returns the block size, in tokens, that the hit statistics use."""
     if not isinstance(spec, GroupSpec):
         return spec.block_tokens
     return spec.groups[GroupKeys(spec).primary].block_tokens

@@ -23,7 +23,10 @@ _MARKS: Final = (  # UTF-32 is tested first, because its byte-order mark begins 
 
 
 def encoding_of(start: bytes) -> str:
-    """Detects a file's encoding from its byte-order mark. The default is UTF-8."""
+    """Detects a file's encoding from its byte-order mark. The default is UTF-8.
+
+    Decoding with the returned codec removes the mark.
+    """
     return next((name for mark, name in _MARKS if start.startswith(mark)), "utf-8-sig")
 
 

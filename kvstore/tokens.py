@@ -68,7 +68,7 @@ class Token:
         self._source = source.absolute() if isinstance(source, Path) else source
         self._report, self._server = report, server
         self._trouble = ""
-        # `secrets` normally holds one token. During token rotation, a server has two.
+        # `secrets[0]` is the current token. During token rotation, a server accepts a second one.
         self.secrets = self._read(source)
         self.native = _core.Token(*self.secrets)
         self._warn_if_short()

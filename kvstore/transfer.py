@@ -186,7 +186,10 @@ class Transfer(Generic[T]):
 
 
 class Transfers:
-    """Wakes up waiting asyncio tasks when their transfers finish. Each Store has one instance."""
+    """Wakes up waiting asyncio tasks when their transfers finish. Each Store has one instance.
+
+    It is the C++ core that keeps track of running transfers and their memory.
+    """
 
     def __init__(self, native: _core.Store) -> None:
         self.native = native

@@ -49,7 +49,8 @@ class LiveEngine:
     ) -> None:
         self._stores, self._own = stores, stores[number]
         self._cost, self._speed = cost, speed
-        # `meant_s` is the total time that the emulated work was meant to take.
+        # `meant_s` is the planned time of the emulated work, plus the waits for other engines.
+        # Any time that the engine takes beyond `meant_s` is blamed on a slow host.
         self.meant_s = 0.0
 
     def prefill(self, tokens: int, hash_ids: Sequence[int], source: int | None, want: int) -> Any:

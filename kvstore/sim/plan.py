@@ -201,7 +201,7 @@ def _hits(
     sample: Sample, policy: str, token_bytes: int, dram_bytes: int, ssd_bytes: int
 ) -> list[int]:
     """Simulates a store of the given size, and returns each request's hit length in blocks."""
-    # A store with more SSD than DRAM is simulated as LRU, unless its policy is "adaptive".
+    # The SSD tier evicts only by "lru" or "adaptive", so a mostly-SSD store is simulated that way.
     name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
     ssd_bytes = max(0, ssd_bytes - SSD_HEADER_BYTES)
     ssd_share = ssd_bytes / max(1, dram_bytes + ssd_bytes)

@@ -42,6 +42,6 @@ class Sample:
         hits = hit_blocks(self._sampled, policy, capacity, ssd_share=ssd_share)
         if self.step == 1:
             return hits
-        # Scale each request's hit count from the sample up to the full trace.
+        # Scale the sample's hits up. An unlimited cache gives each request's scale factor.
         rows = zip(hits, *self._unlimited, strict=True)
         return [most * kept // sampled if sampled else most for kept, most, sampled in rows]
