@@ -373,7 +373,7 @@ def _apply(writing: lmdb.Transaction, changes: list[Change]) -> None:
     with writing.cursor() as cursor:
         for key, value in changes:
             found = cursor.set_range(key)
-            # Delete every entry whose key starts with `key`.
+            # Delete every entry whose key starts with `key`. A complete key matches only itself.
             while found and bytes(cursor.key()).startswith(key):
                 total ^= _hash(bytes(cursor.key()), bytes(cursor.value()))
                 found = cursor.delete()

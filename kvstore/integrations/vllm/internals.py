@@ -368,6 +368,7 @@ def _inherited_kind(manager: Any) -> str | None:
     for name, kind in rules.items():
         if manager.get_num_skipped_tokens is _name(_MANAGERS, name).get_num_skipped_tokens:
             return kind
+    # An unknown cache manager is treated as full attention, where a hit needs every block.
     return "state" if issubclass(manager, _name(_MANAGERS, "MambaManager")) else "full"
 
 

@@ -36,8 +36,8 @@ _MEDIA_SETTINGS: Final = (
 def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     """Returns a fingerprint of the weights and of the settings that affect the KV.
 
-    Normally a model is identified by its files. The user can supply a name to hash instead: `named`
-    for the main model, and `draft_name` for the draft model.
+    If the user supplies `named`, that name is hashed instead of all weight files. `draft_name`
+    replaces only the draft model's name and paths, not its files.
 
     Call this only in the scheduler, because workers modify their configuration.
     """

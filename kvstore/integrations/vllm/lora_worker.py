@@ -135,7 +135,7 @@ def _pieces_of(adapter: Any, config: Any) -> Iterator[Any]:
         for name in ("lora_a", "lora_b"):
             if (tensor := getattr(weights, name)) is None:
                 continue
-            # Copy the tensor, because it may be memory-mapped from a file that could change.
+            # An unpinned tensor may be memory-mapped from a file that could change, so copy it.
             if not tensor.is_pinned():
                 setattr(weights, name, tensor := tensor.clone())
             yield repr((module, name, weights.scaling, tensor.dtype, tensor.shape)).encode()

@@ -85,7 +85,7 @@ class _Tracked:
     renewed: bool = False
     local: int = 0  # `local` is the hit length in vLLM's own prefix cache.
     loaded: int = 0  # `loaded` is the token position at which the last load ended.
-    # `loading` lists the destination pages of the request's last load.
+    # `loading` lists the last load's pages in the primary KV group, for counting failed blocks.
     loading: Sequence[int] = ()
     saved: int = 0  # `saved` is the length of the prefix that is stored or being saved.
     # `snapshot` is the last position in the prompt for which a Mamba state has been saved.
@@ -411,7 +411,7 @@ class Scheduler:
         return any(group.kind == "state" for _, group in self._link.groups)
 
     def _prompt_hit(self, tracked: _Tracked) -> int:
-        """Returns how many prompt tokens the last lookup found in the store."""
+        """Returns the length in tokens of the prompt's longest usable hit at the last lookup."""
         if tracked.match is None:
             return 0
         most = self._hit_most(tracked.request)
@@ -719,7 +719,7 @@ class Scheduler:
                 spans += hits.spans_of(number, first, pages[first:end])
                 if tokens % group.block_tokens:
                     # vLLM may append tokens to the page during the save, but readers ignore those.
-                    # The checksum is computed after copying the page, so appends cannot break it.
+                    # Over TCP, an append to a CPU page can break its checksum, which costs a miss.
                     spans += hits.spans_of(number, end, pages[end : end + 1])
         return spans
 

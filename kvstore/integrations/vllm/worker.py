@@ -80,7 +80,7 @@ class Worker:
         self._failed_pages: set[int] = set()
         # These requests save nothing in this step, because their KV may be wrong.
         self._spoiled: set[str] = set()
-        # This is the exception that was already being handled when the step began, if any.
+        # `_handled` is any exception from before the step, which must not cancel the step's saves.
         self._handled: BaseException | None = None
         self._stats = Stats()
         self._warnings = Throttle()
