@@ -275,7 +275,7 @@ class EtcdState:
 
     def _raise(self, name: str, number: int) -> None:
         line = {"key": self._key(name), "value": _encoded(f"{number:010}")}
-        # Write when this comparison is false: the stored number is either missing or not higher.
+        # etcd's value comparisons fail on a missing key, so test "is higher" and write on failure.
         higher = {**line, "target": "VALUE", "result": "GREATER"}
         writes = [{"request_put": line}, self._count_write()]
         self._post("kv/txn", {"compare": [higher], "failure": writes})

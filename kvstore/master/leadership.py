@@ -158,7 +158,7 @@ class Leadership:
 
     async def _sync(self, state: State) -> None:
         """Syncs once with etcd or the state file."""
-        # Shield the sync from cancellation, or the namespace updates that it fetched could be lost.
+        # A sync fetches only what has changed, so cancelling it could lose those changes for good.
         await asyncio.shield(self._write_and_read(state))
 
     async def _write_and_read(self, state: State) -> None:

@@ -239,7 +239,7 @@ class PageTransfers:
         if a conflicting transfer is using the pages.
         """
         buffers = memory.buffers(pages, loads, ordered)
-        # A layer-wise transfer may be using these pages. The C++ core does not always detect that.
+        # The C++ core detects page conflicts, but cannot see a layer-wise transfer between layers.
         if self._layer_wise:
             _check_free(tag, pages, self._running_layers(), loads=loads)
         return buffers

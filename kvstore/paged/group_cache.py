@@ -206,8 +206,9 @@ class GroupCache(PageTransfers):
     ) -> int:
         """Starts saving the pages listed in `spans`. Returns how many blocks this worker saves.
 
-        `keys` must cover the prompt from its first block, so that the whole prefix can be marked as
-        recently used. If several ranks hold identical KV, only the first rank stores it.
+        `keys` must cover the prompt from its first block. Earlier blocks are marked as recently
+        used if a hit on this prefix needs them. If several ranks hold identical KV, only the first
+        rank stores it.
 
         See `PagedCache.save` for `node`. Raises InvalidArgument and BufferBusy.
         """

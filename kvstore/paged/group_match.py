@@ -173,7 +173,7 @@ class GroupMatcher:
     def start(
         self, chain: KeyArray, *, again: bool, gaps: bool, counts_hit: bool = True
     ) -> PendingMatch:
-        """Starts a background prefix lookup of at most BATCH_BLOCKS_MAX keys.
+        """Starts a background prefix lookup. Keys after the first BATCH_BLOCKS_MAX are ignored.
 
         The lookup normally updates the hit statistics. With `counts_hit=False`, the caller must do
         that by calling `count_hit`.
@@ -276,6 +276,7 @@ class GroupMatcher:
         (asked,) = keys.of(chain[: _core.BATCH_BLOCKS_MAX], group, [0], keys.own_size(group))
         hits = min(len(asked), match.longest() // keys.groups[group].block_tokens)
         codes = bytes([Status.OK] * hits + [Status.MISS] * (len(asked) - hits))
+        # The caller may collect a lookup's result after closing the store.
         with contextlib.suppress(StoreClosed):
             self._native.count_lookup(asked, codes, chain=True, were_read=False)
 

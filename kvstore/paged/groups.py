@@ -123,7 +123,9 @@ class KVGroup:
 
     @property
     def head_bytes(self) -> int:
-        """Returns the size of one head's K or V within a block. A custom `layout` gives 0."""
+        """Returns the size of one head's K or V within a block. Returns 0 if the group has a custom
+        `layout` or gives only `block_bytes`.
+        """
         return 0 if self.layout else self.block_tokens * self.head_dim * DTYPE_BYTES[self.dtype]
 
     def first_needed(self, tokens: Any) -> Any:

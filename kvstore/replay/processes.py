@@ -169,7 +169,8 @@ def running_node(folder: Path, *arguments: str) -> Iterator[tuple[NodeAddress, C
 def running_cluster(
     folder: Path, nodes: int, *arguments: str
 ) -> Iterator[tuple[NodeAddress, list[Child]]]:
-    """Starts a cluster, and yields its address and its processes, with the master first.
+    """Starts a cluster, and waits until all nodes have joined. Yields the cluster's address and its
+    processes, with the master first.
 
     `arguments` are passed to every node, with "{number}" replaced by the node's number.
     """
