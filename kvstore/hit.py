@@ -212,7 +212,7 @@ class Hit:
                 view.release()
         self._views = []
         self.held = self._leases.release()
-        # Check whether the caller still has any memoryviews, since they keep their blocks leased.
+        # A slice of a memoryview outlives its release(), and keeps its block leased.
         alive = self._leases.num_exported()
         if alive and not quiet:
             raise BufferError(

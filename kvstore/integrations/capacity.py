@@ -50,7 +50,7 @@ def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
     contained = any((top / name).exists() for name in _CONTAINER_FILES)
     contained |= any(name in os.environ for name in _CONTAINER_VARIABLES)
     # In a container with an unknown memory limit, a large node could get the engine OOM-killed.
-    # When we cannot find the memory limit, play it safe and report 0 bytes available.
+    # Report 0 bytes in such a container, and also if the host's available memory is unknown.
     return [Room(0, of_host) if contained or host.spare_bytes == _NOT_KNOWN else host]
 
 

@@ -68,8 +68,8 @@ class SplitLoad:
 def group_name(layers: Sequence[str]) -> str:
     """Returns a hash of the layer names, in order.
 
-    The hash is part of the namespace. Engines therefore share blocks only if their layers are
-    grouped in the same way.
+    The hash is part of the namespace, so engines share blocks only if they group their layers in
+    the same way. A model with a single plain full-attention group omits it (see `GroupSpec`).
     """
     return hashlib.sha256("\n".join(layers).encode()).hexdigest()[:16]
 
@@ -139,8 +139,8 @@ def groups_of_split(own: Sequence[HeldGroup], split: Sequence[int]) -> list[Held
 def _layer_numbers(names: Sequence[str], num_layers: int) -> list[int]:
     """Reads each layer's number from its name, such as 3 from "model.layers.3.attn".
 
-    Raises InvalidArgument if the numbers are out of order, because KV could then be loaded into the
-    wrong layers.
+    Raises InvalidArgument if the numbers are out of order. Block keys do not always depend on the
+    layer order, so KV could be loaded into the wrong layers.
     """
     numbers = [-1]
     for name in names:

@@ -294,7 +294,8 @@ class Objects:
     def look_up(self, keys: Sequence[Key]) -> list[int]:
         """Checks which keys exist, and counts each missing key as a miss in the statistics.
 
-        Hits are counted later, when the caller reads the objects.
+        Misses must be counted here, because callers never read a key that they found missing. Hits
+        are counted later, when the caller reads the objects.
         """
         names = names_of(keys)
         held = self._held(names)

@@ -130,7 +130,10 @@ def model_fields() -> dict[str, Any]:
 
 
 def _sparse_top_k() -> int:
-    """Returns how many tokens the model's sparse attention selects, or 0 for a dense model."""
+    """Returns how many tokens the model's sparse attention selects, or 0 for a dense model.
+
+    By default, SGLang uses dense attention for sequences that are shorter than this.
+    """
     from sglang.srt.configs.model_config import get_dsa_index_topk, is_deepseek_dsa
     from sglang.srt.runtime_context import process_model_config
 
@@ -176,8 +179,9 @@ def _calls(owner: type, name: str) -> int:
 def lora_facts() -> list[str]:
     """Returns the ids and weight hashes of the LoRA adapters in --lora-paths.
 
-    The hashes stop a retrained adapter from loading its old KV. Adapters that are added after
-    startup need no hash, because SGLang gives them random ids.
+    SGLang identifies these adapters only by name and path, so a retrained adapter would load its
+    old KV without the hashes. Adapters that are added after startup need no hash, because SGLang
+    gives them random ids.
     """
     from sglang.srt.runtime_context import get_lora
 

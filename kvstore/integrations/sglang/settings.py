@@ -69,7 +69,7 @@ def _names(*texts: str) -> frozenset[str]:
     return frozenset(" ".join(texts).split())
 
 
-# These server arguments are hashed into the block keys by weights.py or pages.py.
+# Block keys already reflect the effect of these server arguments (see weights.py and pages.py).
 KEYED: Final = _names("""
     attn_cp_size attn_dp_size c128_page_size context_length dcp_size disable_hybrid_swa_memory
     dtype enable_dp_attention enable_dsa_cache_layer_split hicache_mem_layout

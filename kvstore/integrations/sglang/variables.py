@@ -12,7 +12,7 @@ from kvstore.integrations.releases import variable_names
 
 # Servers must agree on these variables to share KV.
 # A variable belongs here if it fakes results, loads other code or changes the quantisation.
-# A variable belongs here if it changes the page layout, the model's input or the attention.
+# A variable belongs here if it skips attention, or changes the page layout or the model's input.
 # A server in deterministic mode must not load KV from ordinary servers, or its output could vary.
 SEPARATING: Final = variable_names(
     "SGLANG_",

@@ -143,7 +143,7 @@ class Hits:
         num_tails: int,
     ) -> None:
         self._rules, self._groups, self.blocks = rules, groups, blocks
-        # `_tails` records which partial blocks are stored. It has one array per KV group.
+        # `_tails[group][i]` is nonzero if a stored partial block ends at token `i * rules.step`.
         # A nonzero value in `_tails` is the tensor-parallel size at which the block was saved.
         self._tails = []
         for number, (table, group) in enumerate(groups):
@@ -157,7 +157,8 @@ class Hits:
     def in_blocks(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
         """Returns the length in tokens of the longest hit that consists of full blocks.
 
-        The length is a multiple of the block size of every vLLM KV cache group.
+        The length is a multiple of the block size of every vLLM KV cache group, including the
+        groups that kvstore does not store.
         """
         tokens = self.blocks.longest(computed=computed, limit=limit, lookahead=lookahead)
         while beyond := tokens % self._rules.unit:
@@ -210,7 +211,7 @@ class Hits:
         return without_null_pages(spans)
 
     def shard_keys(self, chain: kvstore.Keys, computed: int, limit: int) -> npt.NDArray[np.uint8]:
-        """Returns the keys to prefetch for the longest hit: one per full block and TP rank."""
+        """Returns the keys to prefetch for the longest hit: one for each shard of a full block."""
         tokens = self.in_blocks(computed=computed, limit=limit)
         # Use dummy page tables, because only the block indexes matter here.
         numbers = [range(tokens)] * len(self._groups)
