@@ -188,7 +188,7 @@ def parse_token(token: str | bytes | Path | None) -> bytes:
                     raise InvalidArgument(
                         f"{where} has mode {mode:04o}: others may read or change it; chmod 600 it"
                     )
-                token = _without_mark(file.read(_TOKEN_BYTES_MAX + 1))
+                token = _without_bom(file.read(_TOKEN_BYTES_MAX + 1))
         except OSError as error:
             raise InvalidArgument(f"{where}: {error.strerror or error}") from None
     if not isinstance(token, (str, bytes)):
@@ -212,7 +212,7 @@ def bearer(token: bytes) -> str:
     return f"Bearer {token.decode() if printable else token.hex()}"
 
 
-def _without_mark(saved: bytes) -> bytes:
+def _without_bom(saved: bytes) -> bytes:
     """Converts a token file's text to UTF-8 without a byte-order mark. Binary tokens are returned
     unchanged.
     """

@@ -43,7 +43,7 @@ _PIECE_BYTES: Final = 1 << 20
 _RESTORERS_MAX: Final = 16
 _SUM: Final = b"sum"
 # A journal key starts with "r" for a list of blocks, "u" for access times, or "x" for deletions.
-_OF_REGIONS: Final = (b"r", b"u", b"x")
+_REGION_KEY_PREFIXES: Final = (b"r", b"u", b"x")
 _WHY_EMPTY: Final = {
     "damaged": "the journal is damaged",
     "refused": "the journal is older than the file of blocks, or another file's",
@@ -71,7 +71,7 @@ class Journal:
         operator. If `needed` is true and no journal can be opened, raises DiskUnavailable.
         """
         self._node = node
-        self._hear = say
+        self._warn = say
         self._users = 0
         # The lock guards _users. It is reentrant because a GC finalizer may also take it.
         self._lock = threading.RLock()
@@ -113,7 +113,7 @@ class Journal:
         The time limit for writing is `max(timeout_s, CLOSE_S)`.
         """
         if lost := self._node.ssd_save(int(max(CLOSE_S, timeout_s) * 1e9)):
-            self._hear(
+            self._warn(
                 f"{lost} pinned blocks are lost: the SSD tier had no time, room or write budget"
             )
         self._over = True
@@ -140,7 +140,7 @@ class Journal:
         if not heads and needed:
             raise DiskUnavailable(". ".join(missing))
         for why in missing:
-            self._hear(f"ssd: a disk is left out until the next start: {why}")
+            self._warn(f"ssd: a disk is left out until the next start: {why}")
         plans = self._node.ssd_begin_restore(
             [heads[disk] or {} if disk in heads else None for disk in range(len(self._folders))]
         )
@@ -197,7 +197,7 @@ class Journal:
                 failed.set()
 
     def _say(self, disk: int, line: str) -> None:
-        self._hear(f"{line} ({self._folders[disk]})" if self._several else line)
+        self._warn(f"{line} ({self._folders[disk]})" if self._several else line)
 
     def _log_failures(self, disk: int) -> None:
         while not self._over:
@@ -251,7 +251,7 @@ def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
                 f"{path}: less than {ROOM_BYTES >> 20} MiB are free beside the blocks; "
                 "free some, or give a smaller capacity"
             )
-        _refuse_if_cut(path)
+        _refuse_if_truncated(path)
         table = lmdb.open(str(path), map_size=_MAP_BYTES, mode=0o600)
         with table.begin() as reading:
             return table, _checked_head(reading)
@@ -270,12 +270,12 @@ def _lengthen(table: lmdb.Environment) -> None:
         os.truncate(file, size)
 
 
-def _refuse_if_cut(path: Path) -> None:
-    if _is_cut(path / "data.mdb"):
+def _refuse_if_truncated(path: Path) -> None:
+    if _is_truncated(path / "data.mdb"):
         raise DiskUnavailable(f"{path}: its end is missing; remove it to start with an empty disk")
 
 
-def _is_cut(file: Path) -> bool:
+def _is_truncated(file: Path) -> bool:
     """Returns whether the file is truncated, that is, shorter than LMDB's metadata says."""
     if not file.exists():
         return False
@@ -307,7 +307,7 @@ def _checked_head(reading: lmdb.Transaction) -> Head | None:
     for key in map(bytes, cursor.iternext(values=False)):
         value = b"" if key[:1] == b"r" else bytes(cursor.value())
         total ^= int.from_bytes(value, "big") if key == _SUM else _hash(key, value)
-        if key[:1] not in _OF_REGIONS:
+        if key[:1] not in _REGION_KEY_PREFIXES:
             head[key] = value
     return head if total == 0 else None
 
@@ -345,7 +345,7 @@ def _pieces(reading: lmdb.Transaction, step: int) -> Iterator[Piece]:
 
     `step` is the number of consecutive disk regions that must be restored in the same batch.
     """
-    others = [_lines(reading, letter) for letter in _OF_REGIONS[1:]]
+    others = [_lines(reading, letter) for letter in _REGION_KEY_PREFIXES[1:]]
     ahead = [next(lines, None) for lines in others]
 
     def whole(tables: Piece) -> Piece:
@@ -387,7 +387,7 @@ def read_journal(folder: Path) -> dict[bytes, bytes]:
     """Returns all entries of a journal, even while a node writes it. Raises DiskUnavailable."""
     path = folder / "journal"
     try:
-        _refuse_if_cut(path)
+        _refuse_if_truncated(path)
         table = lmdb.open(str(path), readonly=True, create=False)
         table.reader_check()  # This frees the reader slots of processes that were killed.
         with contextlib.closing(table), table.begin() as reading:

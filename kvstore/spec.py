@@ -35,7 +35,7 @@ _DTYPES_BY_BYTES: Final = {
     16: "complex128",
 }
 DTYPE_BYTES: Final = {name: n for n, names in _DTYPES_BY_BYTES.items() for name in names.split()}
-_DTYPES_AS_CALLED: Final = {
+_DTYPE_ALIASES: Final = {
     "float16": "fp16 f16 half",
     "bfloat16": "bf16",
     "float32": "fp32 f32 float single",
@@ -43,8 +43,8 @@ _DTYPES_AS_CALLED: Final = {
     "float8_e4m3fn": "fp8 float8 fp8_e4m3 float8_e4m3",
     "float8_e5m2": "fp8_e5m2",
 }
-_DTYPE_MEANT: Final = {
-    called: name for name, others in _DTYPES_AS_CALLED.items() for called in others.split()
+_DTYPE_BY_ALIAS: Final = {
+    called: name for name, others in _DTYPE_ALIASES.items() for called in others.split()
 }
 HASHES: Final = ("sha256", "xxh3-128")
 
@@ -316,7 +316,7 @@ def _check_dtype(dtype: object) -> None:
         if dtype in DTYPE_BYTES:
             return
         meant = dtype.lower().removeprefix("torch.")
-        meant = _DTYPE_MEANT.get(meant, meant)
+        meant = _DTYPE_BY_ALIAS.get(meant, meant)
         hint = f"did you mean {meant!r}? " if meant in DTYPE_BYTES else ""
         raise InvalidArgument(f"dtype is {dtype!r}; {hint}use one of {', '.join(DTYPE_BYTES)}")
     # NumPy dtypes have `name`, NumPy scalar types have `__name__`, and torch dtypes need str().

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("kvstore")
 ADDRESS_BYTES_MAX = 1024
 # Addresses with these prefixes are on the local host.
-_NEAR = ("/", "unix:", "127.", "localhost:", "[::1]:")
+_LOCAL_PREFIXES = ("/", "unix:", "127.", "localhost:", "[::1]:")
 _DEFAULT = StoreOptions()
 
 
@@ -158,7 +158,11 @@ def connect(
     store = Store(spec, remote.native, options, address, remote=remote)
     if why := store.transport_reason:
         # A node on this host should be reachable through shared memory, so warn if it is not.
-        log = _log.warning if transport == "auto" and address.startswith(_NEAR) else _log.info
+        log = (
+            _log.warning
+            if transport == "auto" and address.startswith(_LOCAL_PREFIXES)
+            else _log.info
+        )
         log("%s: transport %s: %s", address, store.transport, why)
     return store
 
@@ -187,7 +191,7 @@ class Store:
         self.spec = spec
         self.options = options
         self._native = native
-        self._native.set_block_tokens(_matched_tokens(spec))
+        self._native.set_block_tokens(_stats_block_tokens(spec))
         self._remote = remote
         self._place = place  # `_place` is the server's address, or "local" for an in-process store.
         self._shared = SharedShard.of(spec, self._native)
@@ -242,7 +246,7 @@ class Store:
             self._remote.warn_of_salt()
         return resolve_keys(self.spec, keys)
 
-    def _stored(self, keys: KeysLike) -> npt.NDArray[np.uint8]:
+    def _storage_keys(self, keys: KeysLike) -> npt.NDArray[np.uint8]:
         """Translates this rank's keys into the keys that the store uses.
 
         They are usually the same. The exception is a KV head that several TP ranks share, because
@@ -251,7 +255,7 @@ class Store:
         array = self._resolve(keys)[0]
         return array if self._shared is None else self._shared.stored(array)
 
-    def _matched(
+    def _match_arguments(
         self, keys: KeysLike, skip_blocks: int, ranks: int
     ) -> tuple[npt.NDArray[np.uint8], int, int]:
         """Validates the arguments of a prefix lookup, and converts them for the C++ core.
@@ -341,7 +345,7 @@ class Store:
         skip_blocks: the number of blocks to skip at the start of the prompt.
         ranks: pass the world size to match only the blocks that are cached for every rank.
         """
-        array, skip_blocks, ranks = self._matched(keys, skip_blocks, ranks)
+        array, skip_blocks, ranks = self._match_arguments(keys, skip_blocks, ranks)
         return self._match(array, skip_blocks, self._native.match(array, skip_blocks, ranks))
 
     def _match(self, array: npt.NDArray[np.uint8], skip_blocks: int, found: _core.Matched) -> Match:
@@ -385,7 +389,7 @@ class Store:
 
         Raises NodeUnavailable, and InvalidArgument if the node or master is older than 0.3.
         """
-        array, _, ranks = self._matched(keys, 0, ranks)
+        array, _, ranks = self._match_arguments(keys, 0, ranks)
         found = self._native.explain(array, ranks)
         blocks, on_disk, cause = found[:3]
         named = _core.CAUSES[cause] if blocks < len(array) else ""
@@ -412,7 +416,7 @@ class Store:
 
         Raises InvalidArgument, SpecMismatch, BufferBusy. A missing block raises nothing.
         """
-        array = self._stored(keys)
+        array = self._storage_keys(keys)
         buffers = buffers_of(self.spec, out, len(array), writable=True)
         return GetResult(*self._native.get(array, buffers, self._timeout_ns(timeout)))
 
@@ -443,7 +447,7 @@ class Store:
         self, keys: KeysLike, out: Any, *, timeout: float | None = None
     ) -> Transfer[GetResult]:
         """Starts a `get` in the background. Do not use `out` until the transfer is done."""
-        array = self._stored(keys)
+        array = self._storage_keys(keys)
         buffers = buffers_of(self.spec, out, len(array), writable=True)
         transfer = Transfer(
             self._transfers, buffers, lambda done: GetResult(*done.get_result(buffers))
@@ -455,7 +459,7 @@ class Store:
         self, keys: KeysLike, *, skip_blocks: int = 0, ranks: int = 1
     ) -> Transfer[Match]:
         """Starts a `match_prefix` in the background. It does not queue behind puts and gets."""
-        array, skip_blocks, checked_ranks = self._matched(keys, skip_blocks, ranks)
+        array, skip_blocks, checked_ranks = self._match_arguments(keys, skip_blocks, ranks)
         transfer = Transfer(
             self._transfers, None, lambda done: self._match(array, skip_blocks, done.matched)
         )
@@ -466,8 +470,8 @@ class Store:
         """Starts an `exists` in the background. It does not queue behind puts and gets. If no
         server answers within `match_timeout_s`, waiting for the result raises NodeUnavailable.
         """
-        array = self._stored(keys)
-        transfer = Transfer(self._transfers, None, _held)
+        array = self._storage_keys(keys)
+        transfer = Transfer(self._transfers, None, _exists_result)
         self._native.exists_async(array, transfer)
         return transfer
 
@@ -547,7 +551,7 @@ class Store:
 
     def exists(self, keys: KeysLike) -> npt.NDArray[np.bool_]:
         """Returns whether each key's block is cached, without changing the eviction order."""
-        array = self._stored(keys)
+        array = self._storage_keys(keys)
         return np.frombuffer(self._native.exists(array), np.bool_)
 
     def watch(self, keys: KeysLike) -> Watched:
@@ -565,7 +569,7 @@ class Store:
         """Removes blocks, even pinned ones, and returns how many were cached. Open leases stay
         valid.
         """
-        removed = self._native.remove(self._stored(keys))
+        removed = self._native.remove(self._storage_keys(keys))
         if self._shared is not None:
             # A KV head that TP ranks share may be stored under an alias key, so remove both keys.
             array = self._resolve(keys)[0]
@@ -577,7 +581,7 @@ class Store:
         """Marks a prompt's blocks as recently used, and returns how many are cached. Eviction will
         start from the end of the prompt.
         """
-        return self._native.touch(self._matched(keys, 0, 1)[0])
+        return self._native.touch(self._match_arguments(keys, 0, 1)[0])
 
     def begin_handovers(self) -> None:
         """Tells the store that this client is a prefill engine, which hands KV to decode engines.
@@ -603,11 +607,11 @@ class Store:
         Timed pins raise InvalidArgument if the node is older than 0.5.
         """
         if ttl_s is None:
-            return self._native.pin(self._stored(keys), keep)
+            return self._native.pin(self._storage_keys(keys), keep)
         if keep:
             raise InvalidArgument("a pin with keep has no time limit; give keep or ttl_s")
         ttl_ns = int(parse_seconds(ttl_s, "ttl_s") * 1e9)
-        return self._native.pin_for(self._stored(keys), ttl_ns, False)
+        return self._native.pin_for(self._storage_keys(keys), ttl_ns, False)
 
     def unpin(self, keys: KeysLike) -> int:
         """Releases one pin on each block, and returns the number of pins released.
@@ -618,7 +622,7 @@ class Store:
         A client can lose a pin when its connection breaks or another client removes the block.
         Releasing a lost pin does nothing.
         """
-        return self._native.unpin(self._stored(keys))
+        return self._native.unpin(self._storage_keys(keys))
 
     def prefetch(self, keys: KeysLike, *, wait: bool = True) -> int:
         """Loads blocks from the SSD tier into DRAM, as space allows. Returns how many of the keys
@@ -629,7 +633,7 @@ class Store:
         loads wait for room. Nodes older than 0.5 ignore background prefetches.
         """
         prefetch = self._native.prefetch if wait else self._native.prefetch_later
-        return prefetch(self._stored(keys))
+        return prefetch(self._storage_keys(keys))
 
     def replicate(self, keys: KeysLike, *, node: str = "", timeout: float | None = None) -> int:
         """Copies blocks to other nodes, and returns how many blocks are replicated as requested.
@@ -642,7 +646,7 @@ class Store:
         """
         if not isinstance(node, str) or len(node.encode(errors="replace")) > ADDRESS_BYTES_MAX:
             raise InvalidArgument(f"node={show(node)}; use an address as `match.by_node` has it")
-        return self._native.replicate(self._stored(keys), node, self._timeout_ns(timeout))
+        return self._native.replicate(self._storage_keys(keys), node, self._timeout_ns(timeout))
 
     def wait(self, keys: KeysLike, timeout: float | None = None) -> bool:
         """Waits until all keys are cached, by any client. Returns False after `timeout` seconds."""
@@ -651,7 +655,7 @@ class Store:
         while True:
             left = deadline - time.monotonic()
             try:
-                if (held := all(self._native.exists(self._stored(keys)))) or left <= 0:
+                if (held := all(self._native.exists(self._storage_keys(keys)))) or left <= 0:
                     return held
             except NodeUnavailable:  # Keep retrying until the deadline.
                 if left <= 0:
@@ -763,7 +767,7 @@ class Store:
         return ranks
 
 
-def _held(done: _core.Transfer) -> npt.NDArray[np.bool_]:
+def _exists_result(done: _core.Transfer) -> npt.NDArray[np.bool_]:
     if done.held is None:
         raise NodeUnavailable("nobody answered within match_timeout_s")
     return np.frombuffer(done.held, np.bool_)
@@ -774,7 +778,7 @@ def _attach(node: _core.Node, spec: BlockSpec) -> _core.Store:
     return _core.Store(node, spec.namespace_id, spec.parts.part_bytes)
 
 
-def _matched_tokens(spec: BlockSpec) -> int:
+def _stats_block_tokens(spec: BlockSpec) -> int:
     """Returns the block size, in tokens, that the hit statistics use."""
     if not isinstance(spec, GroupSpec):
         return spec.block_tokens

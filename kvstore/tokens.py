@@ -41,7 +41,7 @@ def tenant_token(token: bytes, tenant: str, generation: int = 0) -> bytes:
     `generation` starts at 0, and goes up each time the tenant's token is revoked.
     Raises InvalidArgument.
     """
-    return _core.tenant_token(_of_cluster(token), check_tenant(tenant), generation)
+    return _core.tenant_token(_check_cluster_token(token), check_tenant(tenant), generation)
 
 
 def tenant_in(token: bytes) -> str:
@@ -49,7 +49,7 @@ def tenant_in(token: bytes) -> str:
     return _core.tenant_in(token).decode(errors="replace")
 
 
-def _of_cluster(token: bytes) -> bytes:
+def _check_cluster_token(token: bytes) -> bytes:
     if _core.tenant_in(token):
         raise InvalidArgument("this is a tenant's token; give the cluster's")
     return token
@@ -67,7 +67,7 @@ class Token:
     ) -> None:
         self._source = source.absolute() if isinstance(source, Path) else source
         self._report, self._server = report, server
-        self._trouble = ""
+        self._last_error = ""
         # `secrets[0]` is the current token. During token rotation, a server accepts a second one.
         self.secrets = self._read(source)
         self.native = _core.Token(*self.secrets)
@@ -79,8 +79,10 @@ class Token:
         if self._server and isinstance(source, Path):
             also = source.with_name(source.name + ALSO)
             if os.path.exists(also):
-                return _of_cluster(parse_token(source)), _of_cluster(parse_token(also))
-            return (_of_cluster(parse_token(source)),)
+                return _check_cluster_token(parse_token(source)), _check_cluster_token(
+                    parse_token(also)
+                )
+            return (_check_cluster_token(parse_token(source)),)
         return (parse_token(source),)
 
     def _warn_if_short(self) -> None:
@@ -126,11 +128,11 @@ class Token:
         try:
             secrets = self._read(source)
         except InvalidArgument as error:
-            if str(error) != self._trouble:
+            if str(error) != self._last_error:
                 self._report("warning", f"the token stays as it was: {error}")
-            self._trouble = str(error)
+            self._last_error = str(error)
             return
-        self._trouble = ""
+        self._last_error = ""
         if secrets != self.secrets:
             self.secrets = secrets
             self.native.set(*secrets)

@@ -20,8 +20,8 @@ T = TypeVar("T")
 _FOREVER_NS = (1 << 63) - 1
 _Steps = Generator[Any, None, Any]
 # This process-wide set holds cancelled transfers that may still be using the caller's memory.
-_ending: set[Transfer[Any]] = set()
-os.register_at_fork(after_in_child=_ending.clear)
+_cancelled_transfers: set[Transfer[Any]] = set()
+os.register_at_fork(after_in_child=_cancelled_transfers.clear)
 # This dict maps each asyncio task that runs a Transfer to the generator that does the waiting.
 _steps_by_task: weakref.WeakKeyDictionary[Any, _Steps] = weakref.WeakKeyDictionary()
 
@@ -145,18 +145,18 @@ class Transfer(Generic[T]):
 
         self._transfers.native.abandon(self._native)
         if self._buffers is not None:
-            _ending.add(self)
+            _cancelled_transfers.add(self)
         try:
             with contextlib.suppress(asyncio.CancelledError):
                 yield
-            for transfer in _ending.copy():
+            for transfer in _cancelled_transfers.copy():
                 while not transfer.done():
                     # A repeated cancellation is ignored, since the transfer is already stopping.
                     with contextlib.suppress(asyncio.CancelledError):
                         yield from transfer._until_done()
         finally:
             self._abandon_now()
-            _ending.discard(self)
+            _cancelled_transfers.discard(self)
         raise error
 
     def send(self, value: None) -> Any:

@@ -38,7 +38,7 @@ AdminClient::AdminClient(std::vector<Address> addresses, const Token& token, Nan
   options.masters = std::move(addresses);
   options.masters_in_order = true;
   options.token = token;
-  options.record = wire::kRecordOfTools;
+  options.record = wire::kAdminToolRecord;
   options.part_bytes = 1;
   options.path = PathKind::kTcp;
   options.timeout = options.locate = timeout;

@@ -9,8 +9,9 @@ namespace {
 
 using Answer = Removal::Answer;
 
-// A call to at most kInTurnMax healthy nodes visits them one by one, without starting threads.
-constexpr size_t kInTurnMax = 2;
+// A call to at most kSequentialNodesMax healthy nodes visits them one by one, without starting
+// threads.
+constexpr size_t kSequentialNodesMax = 2;
 
 void pause_for(Nanos time) { std::this_thread::sleep_for(std::chrono::nanoseconds(time)); }
 
@@ -215,7 +216,7 @@ std::vector<Answer> AllNodes::call_each(const ClusterMap::Members& members, Nano
       answers[i].result = Answer::kNobodyListens;
   };
   const auto is_up = [&](const MemberPtr& member) { return map_.client_of(*member, 0) != nullptr; };
-  if (members.size() <= kInTurnMax && std::ranges::all_of(members, is_up)) {
+  if (members.size() <= kSequentialNodesMax && std::ranges::all_of(members, is_up)) {
     for (size_t i = 0; i < members.size(); ++i) call_one(i);
   } else {
     ClusterMap::fan_out(members.size(), call_one);
@@ -248,14 +249,14 @@ AllNodes::Look AllNodes::look(KeySpan keys) {
   map_.expire();
   for (const BlockKey& key : keys)
     map_.remember(key, any_held ? ClusterMap::kUnknown : ClusterMap::kNobody);
-  return {
-      {any_held, located.quiet, !located.durable, counter_raised_on_.load() == located.map_version},
-      located.map_version};
+  return {{any_held, located.quiet, !located.durable,
+           map_version_at_last_raise_.load() == located.map_version},
+          located.map_version};
 }
 
 bool AllNodes::raise_counter(uint64_t list) {
   if (settled_list({}).map_version != list) return false;
-  if (counter_raised_on_.load() == list) return true;
+  if (map_version_at_last_raise_.load() == list) return true;
   const ClusterMap::Members members = map_.members();
   const Nanos until = map_.master().default_wait().deadline;
   raise_upsert_counter([&](uint32_t to) {
@@ -275,7 +276,7 @@ bool AllNodes::raise_counter(uint64_t list) {
     }
     return highest;
   });
-  counter_raised_on_.store(list);
+  map_version_at_last_raise_.store(list);
   return true;
 }
 

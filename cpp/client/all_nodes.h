@@ -47,7 +47,7 @@ class AllNodes {
 
   ClusterMap& map_;
   SessionPins& pins_;  // `pins_` tracks the blocks that this client has pinned.
-  std::atomic<uint64_t> counter_raised_on_{0};
+  std::atomic<uint64_t> map_version_at_last_raise_{0};
 };
 
 }  // namespace kvstore

@@ -87,7 +87,7 @@ wire::Watched ClusterClient::watch(Keys keys) {
       failure = shown(member->node.address) + ": " + error.what();
     }
   }
-  if (watched_.exchange(epochs) == epochs) return sum;
+  if (watched_nodes_hash_.exchange(epochs) == epochs) return sum;
   // The set of local nodes has changed, so earlier results may be wrong. Tell the caller to query
   // all its keys again.
   sum.resync = true;

@@ -137,8 +137,8 @@ class ClusterClient final : public Transport {
   ClusterMatcher matcher_{map_};
   ClusterReader reader_{map_};
   Loans loans_;
-  // watched_ is a fingerprint of the set of nodes that answered the last watch() call.
-  std::atomic<uint64_t> watched_{0};
+  // watched_nodes_hash_ is a fingerprint of the set of nodes that answered the last watch() call.
+  std::atomic<uint64_t> watched_nodes_hash_{0};
   std::atomic<bool> ended_{false};
   std::atomic<const Device*> gpu_{nullptr};
 };

@@ -39,7 +39,7 @@ size_t ClusterMap::num_blocks(const std::vector<Run>& runs) {
 // Decides how long a lookup waits for the master. Some time is normally kept in reserve, so that
 // the client can still ask the nodes directly. Returns nullopt if the master is down or too slow to
 // be worth asking.
-std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
+std::optional<Deadline> ClusterMap::master_deadline(const Deadline& wait) const {
   const Nanos now = monotonic_now(), left = wait.deadline - now, usual = round_trip_.load();
   // A prefix match blocks the engine's scheduler, so it must not wait for an unresponsive master.
   const bool silent = master_->late() || master_->silent();
@@ -47,13 +47,13 @@ std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
   if (size() == 0 && (!silent || left > master_->options().locate)) return wait;
   if (!master_->answers() || usual >= left) return std::nullopt;
   Deadline turn = wait;
-  turn.deadline = now + std::min(left, std::max(std::min(left / 2, least_turn()), 2 * usual));
+  turn.deadline = now + std::min(left, std::max(std::min(left / 2, base_master_wait()), 2 * usual));
   return turn;
 }
 
 std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> keys,
                                                     const Deadline& wait) {
-  Answer answer = locate_by(keys, false, wait, {}, turn_within(wait));
+  Answer answer = locate_by(keys, false, wait, {}, master_deadline(wait));
   if (!answer.by_nodes || !(master_->late() || master_->answers()) ||
       std::ranges::none_of(answer.runs, [](const Run& run) { return run.holders.empty(); }))
     return std::move(answer.runs);
@@ -66,13 +66,13 @@ std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> ke
 
 std::vector<ClusterMap::Run> ClusterMap::locate(std::span<const BlockKey> keys, bool run,
                                                 const Deadline& wait, Counted counted) {
-  Answer answer = locate_by(keys, run, wait, counted, turn_within(wait));
+  Answer answer = locate_by(keys, run, wait, counted, master_deadline(wait));
   count_unreachable(answer.counted_hits, num_blocks(answer.runs));
   return std::move(answer.runs);
 }
 
 bool ClusterMap::is_new(const BlockKey& key, const Deadline& wait) {
-  const auto located = ask_in_turn(question_of({&key, 1}, true, {}), turn_within(wait));
+  const auto located = try_ask_master(question_of({&key, 1}, true, {}), master_deadline(wait));
   const auto is_held = [](const wire::HeldRun& run) { return !run.nodes.empty(); };
   const std::lock_guard lock(mutex_);
   return located && located->settled && unheard_.empty() &&
@@ -91,7 +91,8 @@ void ClusterMap::count_unreachable(size_t counted_hits, size_t reachable) {
 ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool run,
                                          const Deadline& wait, Counted counted,
                                          const std::optional<Deadline>& first_turn) {
-  std::optional<wire::Located> located = ask_in_turn(question_of(keys, run, counted), first_turn);
+  std::optional<wire::Located> located =
+      try_ask_master(question_of(keys, run, counted), first_turn);
   Answer answer{.runs = {}, .counted_hits = located ? located->hits : 0};
   // Always allow some time to connect to the nodes. The caller's timeout may already have been
   // spent on slow cleanup, such as unmapping a dead node's memory.
@@ -100,7 +101,7 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
   if (!others.empty() && run)
     // Some nodes have not joined this master yet, so its index has gaps. Repeat the lookup, and
     // this time continue past the gaps.
-    located = ask_in_turn(question_of(keys, false, {}), turn_within(wait));
+    located = try_ask_master(question_of(keys, false, {}), master_deadline(wait));
   answer.by_nodes = !located;
   if (!located || !located->settled) {
     answer.runs = ask_nodes(keys, run, until, keys.empty() ? Members{} : targets(keys.front()), {});
@@ -134,7 +135,8 @@ std::optional<ClusterMap::Grouped> ClusterMap::locate_groups(const wire::MatchGr
     message.gaps = question.gaps;
     message.rank = rank;
     message.without = without;
-    auto located = ask_in_turn(std::move(message), turn_within(known == 0 ? wait : match_wait()));
+    auto located =
+        try_ask_master(std::move(message), master_deadline(known == 0 ? wait : match_wait()));
     const Nanos until = match_wait().deadline;
     if (!located || !answers(located->writers, question) || !unheard(until).empty())
       return std::nullopt;
@@ -195,8 +197,8 @@ wire::Locate ClusterMap::question_of(std::span<const BlockKey> keys, bool run, C
   return message;
 }
 
-std::optional<wire::Located> ClusterMap::ask_in_turn(wire::Locate message,
-                                                     const std::optional<Deadline>& turn) {
+std::optional<wire::Located> ClusterMap::try_ask_master(wire::Locate message,
+                                                        const std::optional<Deadline>& turn) {
   const Nanos began = monotonic_now();
   auto answer = turn ? ask_master(std::move(message), *turn) : std::nullopt;
   if (!answer && turn && master_->late()) round_trip_.store(turn->deadline - began);
@@ -229,10 +231,10 @@ std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const 
   has_map_.store(true);
   // Update the estimate of the master's latency. A request without keys is unusually fast, so limit
   // how far it can lower the estimate.
-  const Nanos least = message.keys.empty() ? std::min(round_trip_.load(), least_turn()) : 0;
+  const Nanos least = message.keys.empty() ? std::min(round_trip_.load(), base_master_wait()) : 0;
   round_trip_.store(std::max(took, least));
-  if (located.behind && monotonic_now() > stays_until_.load()) {
-    stays_until_.store(monotonic_now() + timing.cluster.master_stay);
+  if (located.behind && monotonic_now() > next_master_switch_at_.load()) {
+    next_master_switch_at_.store(monotonic_now() + timing.cluster.master_stay);
     master_->fail_over();
   }
   return located;

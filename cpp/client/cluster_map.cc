@@ -229,7 +229,7 @@ ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
     unheard_.push_back(member);
   }
   if (std::exchange(master_epoch_, master) != master)
-    doubt_ends_ = monotonic_now() + timing.cluster.master_doubt;
+    rejoin_deadline_ = monotonic_now() + timing.cluster.master_doubt;
   members_.swap(fresh);
   member_records_ = located.member_records;
   any_forgotten_ = located.any_forgotten;
@@ -264,7 +264,7 @@ ClusterMap::Members ClusterMap::unheard(Nanos until) {
   std::unique_lock lock(mutex_);
   if (unheard_.empty()) return {};
   Members members = unheard_;
-  const bool doubts = monotonic_now() < doubt_ends_;
+  const bool doubts = monotonic_now() < rejoin_deadline_;
   lock.unlock();
   const auto is_alive = [&](const MemberPtr& member) {
     const auto client = client_of(*member, until);
@@ -351,7 +351,8 @@ bool ClusterMap::is_late(Member& member) {
 
 // Returns the median time that the other nodes take to transfer `bytes`. The caller uses this
 // baseline to decide whether one node is slow.
-Nanos ClusterMap::usual_elsewhere(const Member& member, Direction direction, uint64_t bytes) const {
+Nanos ClusterMap::median_time_of_others(const Member& member, Direction direction,
+                                        uint64_t bytes) const {
   std::vector<Nanos> times;
   for (const MemberPtr& other : members()) {
     const Speed& speed = (*other).*direction;
@@ -386,7 +387,8 @@ void ClusterMap::timed(Member& member, NodeClient& client, Direction direction, 
   if (moved == 0) return;
   member.mapped.store(client.session().shares_memory(), std::memory_order_relaxed);
   const Nanos now = monotonic_now(), took = now - began;
-  const Nanos elsewhere = Speed::may_be_slow(took) ? usual_elsewhere(member, direction, moved) : 0;
+  const Nanos elsewhere =
+      Speed::may_be_slow(took) ? median_time_of_others(member, direction, moved) : 0;
   if (!speed.end(moved, took, elsewhere, now)) return;
   const std::string calls =
       (direction == &Member::puts ? "puts to " : "gets from ") + shown(member.node.address);

@@ -206,15 +206,15 @@ class ClusterMap {
   bool any_has_room(uint64_t bytes) const;
   static wire::Locate question_of(std::span<const BlockKey> keys, bool run, Counted counted);
   std::optional<wire::Located> ask_master(wire::Locate message, const Deadline& wait);
-  std::optional<wire::Located> ask_in_turn(wire::Locate message,
-                                           const std::optional<Deadline>& turn);
+  std::optional<wire::Located> try_ask_master(wire::Locate message,
+                                              const std::optional<Deadline>& turn);
   std::vector<Run> runs_of(const wire::Located& located, size_t left, bool run, Nanos until,
                            const Members& unheard);
   void fetch(const Deadline& wait) { ask_master({}, wait); }
-  Nanos least_turn() const {
+  Nanos base_master_wait() const {
     return std::min(master_->options().locate / 2, timing.cluster.master_turn);
   }
-  std::optional<Deadline> turn_within(const Deadline& wait) const;
+  std::optional<Deadline> master_deadline(const Deadline& wait) const;
   struct Answer {
     std::vector<Run> runs;
     // by_nodes is true if the master did not answer, so the block locations came from the nodes.
@@ -227,7 +227,7 @@ class ClusterMap {
   void count_unreachable(size_t counted_hits, size_t reachable);
   void fetch_in_background();
   std::vector<uint32_t> avoided() const;  // Returns the nodes that are avoided for being slow.
-  Nanos usual_elsewhere(const Member& member, Direction direction, uint64_t bytes) const;
+  Nanos median_time_of_others(const Member& member, Direction direction, uint64_t bytes) const;
   std::tuple<bool, bool, bool, bool> distance(const Run& run, const MemberPtr& member) const;
   uint64_t tag_of(const BlockKey& key) const;
   std::vector<Run> ask_nodes(std::span<const BlockKey> keys, bool run, Nanos until, Members asked,
@@ -250,7 +250,7 @@ class ClusterMap {
   std::atomic<Nanos> cut_off_until_{0};
   // The client switches masters when another master can reach more nodes. To avoid flapping, it
   // does not switch again before this time.
-  std::atomic<Nanos> stays_until_{0};
+  std::atomic<Nanos> next_master_switch_at_{0};
   // The client changes this number to invalidate all cached block locations at once.
   std::atomic<uint64_t> generation_{0};
   mutable std::mutex mutex_;
@@ -262,7 +262,7 @@ class ClusterMap {
   // them.
   uint64_t member_records_ = 0;
   bool any_forgotten_ = false, stores_removals_ = false;
-  Nanos doubt_ends_ = 0;
+  Nanos rejoin_deadline_ = 0;
   bool has_maintenance_round_ = false;
   // locations_ is a hash table that caches which node holds each block. An entry has 40 bits that
   // identify the key, and 24 bits for the node's number. Colliding keys overwrite each other.

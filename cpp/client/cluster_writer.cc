@@ -36,11 +36,11 @@ struct PartOfRequest {
 // memory on one node.
 struct ClusterGrants : GrantBatch {
   void take_statuses() {
-    for (size_t i = 0; i < granted.size(); ++i) statuses[granted[i]] = at_home->statuses[i];
+    for (size_t i = 0; i < granted.size(); ++i) statuses[granted[i]] = home_grants->statuses[i];
   }
   // `home` is the node that granted the slots, or null if all blocks are already stored.
   std::shared_ptr<NodeClient> home;
-  std::shared_ptr<GrantBatch> at_home;
+  std::shared_ptr<GrantBatch> home_grants;
   // `granted` holds the indices of the put's new blocks. Only those blocks are sent to the node.
   std::vector<size_t> granted;
 };
@@ -187,7 +187,7 @@ std::optional<PutOutcome> ClusterWriter::try_node(Put& put, const PutPlacement::
     put.outcome.message += " (" + why + ")";
   std::span<const size_t> items = step.items;
   if (put.request.chain && step.has_others && !put.in_parts)
-    items = items.first(chain_share(put.request, items, member, put.prefix));
+    items = items.first(num_blocks_for_node(put.request, items, member, put.prefix));
   if (client == nullptr || items.empty()) return std::nullopt;
   CallLimits own = share_of_time(put.limits, step.has_others);
   own.waits = put.limits.waits && (step.waits || put.in_parts);
@@ -324,8 +324,8 @@ ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t 
 
 // Returns how many of the blocks to send to this node. A prompt may fill at most 7/8 of the node's
 // pool, so that it does not evict its own blocks.
-size_t ClusterWriter::chain_share(const PutRequest& request, std::span<const size_t> items,
-                                  const MemberPtr& member, const LongPrefix* long_prefix) {
+size_t ClusterWriter::num_blocks_for_node(const PutRequest& request, std::span<const size_t> items,
+                                          const MemberPtr& member, const LongPrefix* long_prefix) {
   const uint64_t slot_bytes = shape_bytes(shape_of(request.lengths[items.front()]));
   const size_t most = std::max<uint64_t>(1, member->node.capacity_bytes / 8 * 7 / slot_bytes);
   const Keys prefix = request.keys.first(request.skip + items.front());
@@ -348,13 +348,13 @@ std::shared_ptr<GrantBatch> ClusterWriter::reserve(const PutRequest& request,
   const auto send = [&](const MemberPtr&, NodeClient& client, const PutRequest& part,
                         std::span<const size_t> items, const CallLimits& own) {
     grants->home = client.shared_from_this();
-    grants->at_home = client.reserve(part, own);
+    grants->home_grants = client.reserve(part, own);
     grants->granted.assign(items.begin(), items.end());
     // A full node is not a failure here, because the caller can wait for space with reserve_more().
     // Return kOk so that the put stays on this node.
     PutOutcome here = PutOutcome::all(
-        items.size(), grants->at_home->given_up ? Status::kUnavailable : Status::kOk);
-    here.parent_held = grants->at_home->parent_held;
+        items.size(), grants->home_grants->given_up ? Status::kUnavailable : Status::kOk);
+    here.parent_held = grants->home_grants->parent_held;
     return here;
   };
   PutOutcome placed = place(request, true, limits, send);
@@ -375,7 +375,7 @@ std::shared_ptr<GrantBatch> ClusterWriter::reserve(const PutRequest& request,
 
 void ClusterWriter::reserve_more(GrantBatch& batch, bool chain, const CallLimits& limits) {
   auto& grants = static_cast<ClusterGrants&>(batch);
-  if (grants.home != nullptr) grants.home->reserve_more(*grants.at_home, chain, limits);
+  if (grants.home != nullptr) grants.home->reserve_more(*grants.home_grants, chain, limits);
   grants.take_statuses();
 }
 
@@ -383,7 +383,7 @@ Status ClusterWriter::write(GrantBatch& batch, const Memories& blocks, ByteRange
                             const CallLimits& limits) {
   auto& grants = static_cast<ClusterGrants&>(batch);
   if (grants.home == nullptr) return Status::kOk;
-  return grants.home->write(*grants.at_home, pick(std::span(blocks), grants.granted), range,
+  return grants.home->write(*grants.home_grants, pick(std::span(blocks), grants.granted), range,
                             limits);
 }
 
@@ -393,7 +393,7 @@ PutOutcome ClusterWriter::commit(GrantBatch& batch, size_t end, Status otherwise
   std::vector<BlockKey> stored;
   if (grants.home != nullptr) {
     const auto before = std::ranges::lower_bound(grants.granted, end) - grants.granted.begin();
-    outcome = grants.home->commit(*grants.at_home, static_cast<size_t>(before), otherwise);
+    outcome = grants.home->commit(*grants.home_grants, static_cast<size_t>(before), otherwise);
     for (size_t i = 0; i < grants.granted.size(); ++i) {
       grants.statuses[grants.granted[i]] = outcome.statuses[i];
       if (is_held(outcome.statuses[i])) stored.push_back(grants.items[grants.granted[i]].key);

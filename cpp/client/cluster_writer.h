@@ -58,8 +58,8 @@ class ClusterWriter {
                                         std::span<const size_t>, const CallLimits&)>;
   PutOutcome place(const PutRequest& request, bool in_parts, const CallLimits& limits,
                    const Send& send);
-  size_t chain_share(const PutRequest& request, std::span<const size_t> items,
-                     const MemberPtr& member, const LongPrefix* prefix);
+  size_t num_blocks_for_node(const PutRequest& request, std::span<const size_t> items,
+                             const MemberPtr& member, const LongPrefix* prefix);
   struct Put {
     const PutRequest& request;
     bool in_parts;

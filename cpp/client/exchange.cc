@@ -5,7 +5,7 @@ namespace kvstore {
 bool Exchange::fail_over() {
   const std::shared_ptr<NetworkPaths> paths = connection_.paths;
   if (!lost_ || paths == nullptr) return false;
-  const wire::Sever message = connection_.link->severing();
+  const wire::Sever message = connection_.link->sever_message();
   // Keep the failed connections open until the node knows about the failover. Closing them earlier
   // could make the node release leases that this client still needs.
   std::vector<std::unique_ptr<Link>> lost;

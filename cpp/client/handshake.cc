@@ -11,7 +11,7 @@ namespace kvstore {
 // worked before are tried first.
 Handshake Handshaker::open(const Previous& previous, const Deadline& wait, Failure* failure) {
   bool resolved = false;
-  std::vector<Address> all = each_master(options_.masters, wait, &resolved);
+  std::vector<Address> all = resolve_masters(options_.masters, wait, &resolved);
   const bool masters = all.size() > 1;
   has_other_masters_.store(masters);
   if (!masters) {

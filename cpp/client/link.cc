@@ -28,7 +28,7 @@ Link::DialOptions Link::without_namespace(const Address& address, const Token& t
   DialOptions wanted{address, token, {}};
   // Every handshake must name a namespace, so use an internal one (see OWN_NAMESPACES in
   // kvstore/spec.py).
-  wanted.hello.record = wire::kRecordOfTools;
+  wanted.hello.record = wire::kAdminToolRecord;
   wanted.hello.part_bytes = 1;
   return wanted;
 }
@@ -119,7 +119,7 @@ Io Link::send(wire::Type type, const std::vector<uint8_t>& body, uint64_t payloa
   header.type = type;
   header.body_bytes = static_cast<uint32_t>(body.size());
   header.payload_bytes = payload_bytes;
-  header.request = ++said_;
+  header.request = ++num_requests_sent_;
   std::array<uint8_t, wire::kHeaderBytes> head;
   wire::encode(header, head);
   iovec pieces[] = {piece_of(head.data(), head.size()), piece_of(body.data(), body.size()),
@@ -175,8 +175,8 @@ void Link::ping(uint64_t heard) {
 
 Deadline Link::watched(const Deadline& wait, bool receives) {
   if (stall_ == 0) return wait;
-  looked_at_ = monotonic_now();
-  if (!receives) awaited_since_ = looked_at_;
+  stall_checked_at_ = monotonic_now();
+  if (!receives) awaited_since_ = stall_checked_at_;
   may_ping_ = receives && ready_;
   return {wait.deadline, wait.cancelled, wait.interrupt, this};
 }
@@ -185,13 +185,13 @@ Deadline Link::watched(const Deadline& wait, bool receives) {
 // sends a ping so that the server has something to acknowledge.
 bool Link::stalled() {
   const Nanos now = monotonic_now();
-  if (now - looked_at_ < kIoSlice / 2) return false;
-  looked_at_ = now;
+  if (now - stall_checked_at_ < kIoSlice / 2) return false;
+  stall_checked_at_ = now;
   const Delivery delivery = delivery_of(socket_.fd());
   // A ping tells the node which replies have fully arrived. If the latest reply has a payload,
   // leave that reply out, because the payload may still be arriving.
   if (delivery.drained && may_ping_ && delivery.quiet >= kIoSlice / 2)
-    ping(header_.payload_bytes > 0 ? heard_ - 1 : heard_);
+    ping(header_.payload_bytes > 0 ? last_answered_request_ - 1 : last_answered_request_);
   // Add 10 ms, because the kernel measures the idle time in ticks of up to that length.
   const Nanos waited = std::min(delivery.quiet + 10 * kMillisecond, now - awaited_since_);
   return has_stalled_ = delivery.awaited && waited >= std::max(stall_, 4 * delivery.round_trip);
@@ -209,7 +209,7 @@ bool Link::idle_and_stalled(Nanos stall) {
 
 Io Link::noted(Io io) {
   unanswered_ = unanswered_ || io == Io::kTimedOut || io == Io::kCancelled;
-  if (io == Io::kDone) moved_at_ = monotonic_now();
+  if (io == Io::kDone) last_activity_at_ = monotonic_now();
   return io;
 }
 
@@ -234,9 +234,9 @@ Io Link::receive(wire::Type expected, const Deadline& wait) {
     if (refusal) why_ = refusal->why;
     return Io::kRefused;
   }
-  const bool in_order =
-      header_.request > heard_ && header_.request <= said_ && header_.type == expected;
-  heard_ = header_.request;
+  const bool in_order = header_.request > last_answered_request_ &&
+                        header_.request <= num_requests_sent_ && header_.type == expected;
+  last_answered_request_ = header_.request;
   return in_order ? Io::kDone : Io::kLost;
 }
 

@@ -69,7 +69,7 @@ class Link final : StallWatch {
   const std::string& refusal() const { return refusal_; }
   // Returns the time of the connection's last activity, if a request timed out or was cancelled.
   // Otherwise the result is zero.
-  Nanos silent_since() const { return unanswered_ ? moved_at_ : 0; }
+  Nanos silent_since() const { return unanswered_ ? last_activity_at_ : 0; }
 
   // ---- connections to a node with several network paths
   // Assigns this connection to a network path, and tells the node that the path works. `number`
@@ -83,12 +83,12 @@ class Link final : StallWatch {
   // Checks whether an idle connection is broken. The check never blocks: one call sends a ping, and
   // a later call returns true if that ping got no TCP ACK.
   bool idle_and_stalled(Nanos stall);
-  uint64_t said() const { return said_; }
-  wire::Sever severing() const { return {welcome_.connection, heard_}; }
+  uint64_t said() const { return num_requests_sent_; }
+  wire::Sever sever_message() const { return {welcome_.connection, last_answered_request_}; }
   // Confirms that the client has received every reply so far. The node can then free the resources
   // of those replies.
   // REQUIRES: the previous message has been sent completely, and the socket's buffer has room.
-  void ping() { ping(heard_); }
+  void ping() { ping(last_answered_request_); }
 
   // ---- sending requests and receiving replies
   template <class Message>
@@ -139,11 +139,12 @@ class Link final : StallWatch {
   uint16_t version_ = 1;
   bool takes_descriptors_ = false;
   bool unanswered_ = false;
-  Nanos moved_at_ = monotonic_now();
+  Nanos last_activity_at_ = monotonic_now();
   std::string refusal_;
   wire::Why why_ = wire::Why::kProtocol;
-  uint64_t said_ = 0;   // said_ counts the requests sent.
-  uint64_t heard_ = 0;  // heard_ is the sequence number of the last request that was answered.
+  uint64_t num_requests_sent_ = 0;  // num_requests_sent_ counts the requests sent.
+  uint64_t last_answered_request_ =
+      0;  // last_answered_request_ is the sequence number of the last request that was answered.
   uint32_t body_bytes_max_ = wire::kHelloBytesMax;
   wire::FrameHeader header_;
   std::vector<uint8_t> body_;
@@ -155,7 +156,7 @@ class Link final : StallWatch {
   size_t path_ = 0;
   uint8_t path_number_ = wire::kNoPath;
   Nanos stall_ = 0;
-  Nanos awaited_since_ = 0, looked_at_ = 0;
+  Nanos awaited_since_ = 0, stall_checked_at_ = 0;
   bool ready_ = false, may_ping_ = false, has_stalled_ = false;
 };
 

@@ -86,7 +86,7 @@ class LongPrefixes {
 
   // Shortens the time for which the client caches a prefix's locations. The time is not cut to
   // zero, because a dead node would then cause a lookup on every put.
-  static void doubt(LongPrefix& prefix) {
+  static void shorten_expiry(LongPrefix& prefix) {
     prefix.expires = std::min(prefix.expires, monotonic_now() + timing.cluster.location_ttl);
   }
 
@@ -96,7 +96,7 @@ class LongPrefixes {
   LongPrefix register_prefix(KeySpan prefix, const CallLimits& limits);
   std::vector<bool> send_to(LongPrefix& prefix, const MemberPtr& member, wire::Chain message,
                             const CallLimits& limits);
-  CallLimits brief(const CallLimits& limits) const;
+  CallLimits with_short_deadline(const CallLimits& limits) const;
 
   Map& map_;
   std::mutex mutex_;
@@ -107,7 +107,7 @@ class LongPrefixes {
 
 // Shortens the deadline of a request, so that one slow node cannot make the whole put time out.
 template <class Map>
-CallLimits LongPrefixes<Map>::brief(const CallLimits& limits) const {
+CallLimits LongPrefixes<Map>::with_short_deadline(const CallLimits& limits) const {
   CallLimits own = limits.for_chunk();
   own.deadline = std::min(own.deadline, monotonic_now() + map_.master().options().locate);
   return own;
@@ -141,7 +141,8 @@ auto LongPrefixes<Map>::touch_long(const PutRequest& request,
   const auto goes_on = [&](const auto& holder) {
     const MemberPtr member = holder.first.lock();
     const auto client = member == nullptr ? nullptr : map_.client_of(*member, 0);
-    return client != nullptr && client->chain({holder.second.id}, brief(limits)).known;
+    return client != nullptr &&
+           client->chain({holder.second.id}, with_short_deadline(limits)).known;
   };
   if (known && monotonic_now() < known.mapped().expires &&
       std::ranges::all_of(known.mapped().holders, goes_on))
@@ -171,7 +172,7 @@ auto LongPrefixes<Map>::register_prefix(KeySpan prefix, const CallLimits& limits
     if (member != likely)
       send_to(registered, member, registration(pick(prefix, depths), depths), limits);
   }
-  if (!is_whole) doubt(registered);
+  if (!is_whole) shorten_expiry(registered);
   return registered;
 }
 
@@ -190,10 +191,11 @@ std::vector<bool> LongPrefixes<Map>::send_to(LongPrefix& prefix, const MemberPtr
   const uint64_t id = chain_id(message.keys.back(), message.depths.back());
   const auto client = member == nullptr ? nullptr : map_.client_of(*member);
   message.after = prefix.at(member).id;
-  const wire::Chained answer =
-      client == nullptr ? wire::Chained() : client->chain(std::move(message), brief(limits));
+  const wire::Chained answer = client == nullptr
+                                   ? wire::Chained()
+                                   : client->chain(std::move(message), with_short_deadline(limits));
   if (answer.held.size() != count) {
-    doubt(prefix);
+    shorten_expiry(prefix);
     return std::vector<bool>(count);
   }
   if (!answer.known) prefix.expires = 0;
@@ -231,7 +233,7 @@ void LongPrefixes<Map>::touch_whole(KeySpan prefix, const std::string& except,
   for (const auto& [member, depths] : parts) {
     if (member == nullptr || member->node.address == except) continue;
     if (const auto client = map_.client_of(*member, 0))
-      client->touch(pick(prefix, std::span(depths)), brief(limits));
+      client->touch(pick(prefix, std::span(depths)), with_short_deadline(limits));
   }
 }
 

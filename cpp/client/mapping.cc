@@ -19,7 +19,7 @@ namespace {
 
 // Returns whether the file has at least `bytes` and is sealed against shrinking. Reading a mapping
 // past the end of its file would crash the process.
-bool holds(const Descriptor& file, uint64_t bytes) {
+bool is_safe_to_map(const Descriptor& file, uint64_t bytes) {
   struct stat what;
   if (fstat(file.fd(), &what) != 0 || static_cast<uint64_t>(what.st_size) < bytes) return false;
   const int seals = fcntl(file.fd(), F_GET_SEALS);
@@ -38,14 +38,14 @@ void free_pages(uint8_t* memory, uint64_t bytes) {
 std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& headers,
                                       uint64_t pool_bytes, uint64_t header_bytes,
                                       std::function<void()> node_ended, std::string* error) {
-  if (!holds(data, pool_bytes) || !holds(headers, header_bytes)) {
+  if (!is_safe_to_map(data, pool_bytes) || !is_safe_to_map(headers, header_bytes)) {
     *error = "the node's memory files are too short, or not sealed against shrinking";
     return nullptr;
   }
   std::shared_ptr<Mapping> mapping(new Mapping());
   mapping->header_bytes_ = header_bytes;
-  const bool has_liveness =
-      header_bytes % sizeof(SlotHeader) == 0 && holds(headers, header_bytes + sizeof(SegmentTail));
+  const bool has_liveness = header_bytes % sizeof(SlotHeader) == 0 &&
+                            is_safe_to_map(headers, header_bytes + sizeof(SegmentTail));
   mapping->header_file_bytes_ = header_bytes + (has_liveness ? sizeof(SegmentTail) : 0);
   mapping->pool_ = MappedPool::of(data, headers, pool_bytes);
   mapping->headers_ =

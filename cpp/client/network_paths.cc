@@ -12,7 +12,7 @@ namespace {
 
 // Each time a network path fails again, its retry delay doubles. The usual limit is five doublings,
 // which gives 8 s.
-constexpr unsigned kRestDoublings = 5;
+constexpr unsigned kBackoffDoublings = 5;
 constexpr uint64_t kMeasuredBytesMin = 128 << 10;
 // A network path of unknown speed is first given this many bytes, to measure it.
 constexpr double kTrialBytes = 512 << 10;
@@ -58,7 +58,7 @@ NetworkPaths::NetworkPaths(std::string node, const Link& control, const Address&
   if (first_ == paths_.size())
     paths_.push_back({.address = dialled, .is_spare = std::ranges::any_of(paths_, is_dialled)});
   works(first_, own_nic);
-  paths_[first_].is_unchecked = control.version() >= 4;
+  paths_[first_].needs_probe = control.version() >= 4;
 }
 
 NetworkPaths::NetworkPaths(std::string node, const std::vector<std::string>& nics, Home home)
@@ -88,7 +88,7 @@ void NetworkPaths::adopt(std::vector<NicChoice> choices) {
   }
 }
 
-void NetworkPaths::choose_again() {
+void NetworkPaths::reassign_nics() {
   if (monotonic_now() < choose_at_) return;
   choose_at_ = monotonic_now() + timing.network.nic_choice;
   std::unique_lock lock(mutex_);
@@ -130,7 +130,7 @@ size_t NetworkPaths::size() const {
   return paths_.size();
 }
 
-void NetworkPaths::aim(size_t path, Link::DialOptions* wanted) const {
+void NetworkPaths::fill_dial_options(size_t path, Link::DialOptions* wanted) const {
   const std::lock_guard lock(mutex_);
   wanted->address = paths_[path].address;
   wanted->via = paths_[path].via;
@@ -174,7 +174,7 @@ std::vector<size_t> NetworkPaths::nearest() const {
   const auto far = [&](size_t at) { return std::pair(paths_[at].is_spare, paths_[at].nearness); };
   std::vector<size_t> found;
   for (size_t step = 0; step < paths_.size(); ++step) {
-    const size_t at = (turn_ + step) % paths_.size();
+    const size_t at = (random_offset_ + step) % paths_.size();
     if (!paths_[at].up) continue;
     if (!found.empty() && far(at) < far(found[0])) found.clear();
     if (found.empty() || far(at) == far(found[0])) found.push_back(at);
@@ -287,8 +287,8 @@ bool NetworkPaths::fail(size_t path, const std::string& why, bool permanent) {
   // This path may have failed because the node's NIC is broken. If a backup path leads to that NIC,
   // schedule a test of the backup.
   if (NetworkPath* const spare = unbound(address); spare != nullptr && spare->up && paths_[path].up)
-    spare->is_unchecked = true;
-  paths_[path].is_unchecked = false;
+    spare->needs_probe = true;
+  paths_[path].needs_probe = false;
   if (!rdma_ && !other_is_up(path)) {
     // The last working network path has failed. As a last resort, try each of the node's addresses
     // and let the kernel choose the local NIC.
@@ -301,9 +301,10 @@ bool NetworkPaths::fail(size_t path, const std::string& why, bool permanent) {
   if (one.up && now - one.up_since > timing.network.path_healed) one.rests = 0;
   one.failures += one.up ? 1 : 0;
   one.up = false;
-  one.probe_at = one.rests == 0 ? now
-                                : now + (timing.network.path_rest << std::min(
-                                             one.rests - 1, (permanent ? 2 : 1) * kRestDoublings));
+  one.probe_at = one.rests == 0
+                     ? now
+                     : now + (timing.network.path_rest
+                              << std::min(one.rests - 1, (permanent ? 2 : 1) * kBackoffDoublings));
   if (++one.rests < (rdma_ && !one.nic.empty() ? 1U : 2U) || std::exchange(one.warned, true))
     return true;
   one.unreported = true;
@@ -317,11 +318,11 @@ bool NetworkPaths::fail(size_t path, const std::string& why, bool permanent) {
 void NetworkPaths::works(size_t path, const std::string& nic) {
   const std::lock_guard lock(mutex_);
   NetworkPath& one = paths_[path];
-  one.is_unchecked = false;
+  one.needs_probe = false;
   if (one.up) return;
   // A broken backup path may have been kept in use as a last resort. Now that another path works,
   // test the backups again.
-  for (NetworkPath& other : paths_) other.is_unchecked |= other.is_spare && other.up;
+  for (NetworkPath& other : paths_) other.needs_probe |= other.is_spare && other.up;
   one.up = true;
   one.proven = true;
   one.unreported = false;
@@ -347,7 +348,7 @@ std::vector<size_t> NetworkPaths::due() const {
   for (size_t at = 0; at < paths_.size(); ++at) {
     // Test the active network paths last. By then other paths may have recovered, and can take over
     // if an active path fails its test.
-    if (paths_[at].is_unchecked) found.push_back(at);
+    if (paths_[at].needs_probe) found.push_back(at);
   }
   return found;
 }
@@ -370,7 +371,7 @@ std::vector<PathReport> NetworkPaths::report() const {
     const char* const working = std::ranges::count(near, at) > 0 ? "active" : "standby";
     const char* const resting = path.warned ? "down" : "probing";
     reports.push_back({shown(node_), shown(path.name), shown(path.nic),
-                       path.up && !path.is_unchecked ? working : resting, path.nearness.name(),
+                       path.up && !path.needs_probe ? working : resting, path.nearness.name(),
                        path.bytes[0], path.bytes[1], path.failures});
   }
   return reports;
@@ -389,7 +390,7 @@ Slicer::Slicer(const NetworkPaths& paths, Flow flow, std::vector<size_t> worker_
 Slicer::Slice Slicer::next(size_t worker) {
   const std::lock_guard lock(mutex_);
   const std::optional<size_t> path = std::exchange(worker_paths_[worker], std::nullopt);
-  if (!path || dealt_ == items_) return {};
+  if (!path || num_assigned_ == items_) return {};
   const double rate = paths_.rate(*path, flow_);
   double workers = 1, all = rate, fastest = rate;
   for (const std::optional<size_t>& other : worker_paths_) {
@@ -399,7 +400,7 @@ Slicer::Slice Slicer::next(size_t worker) {
     all += theirs == 0 ? rate : theirs;
     fastest = std::max(fastest, theirs);
   }
-  const double left = static_cast<double>(items_ - dealt_) * item_bytes_;
+  const double left = static_cast<double>(items_ - num_assigned_) * item_bytes_;
   double bytes = std::min(kTrialBytes, left / workers);
   if (rate > 0) {
     const double share = left * rate / all;
@@ -410,8 +411,8 @@ Slicer::Slice Slicer::next(size_t worker) {
   }
   if (workers > 1 && !paths_.up(*path)) return {};
   const auto count = static_cast<size_t>(std::max(1.0, std::round(bytes / item_bytes_)));
-  const Slice slice{dealt_, std::min(count, items_ - dealt_)};
-  dealt_ += slice.count;
+  const Slice slice{num_assigned_, std::min(count, items_ - num_assigned_)};
+  num_assigned_ += slice.count;
   worker_paths_[worker] = path;
   return slice;
 }

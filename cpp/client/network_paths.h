@@ -12,7 +12,7 @@
 // Some network paths are backups ("spares"), which are used only while all regular paths are down.
 // A backup typically lets the kernel choose the local NIC.
 //
-// Threads: all methods but choose_again() are thread-safe. The mutex is last in the lock order.
+// Threads: all methods but reassign_nics() are thread-safe. The mutex is last in the lock order.
 #pragma once
 
 #include <array>
@@ -37,13 +37,13 @@ class NetworkPaths {
 
   size_t size() const;                     // Paths are never removed, so their indices stay valid.
   size_t first() const { return first_; }  // Returns the path that the handshake used.
-  void aim(size_t path, Link::DialOptions* wanted) const;
+  void fill_dial_options(size_t path, Link::DialOptions* wanted) const;
   // Returns which of the node's addresses this path leads to (as an index), or kNoPath.
   uint8_t number(size_t path) const;
   // Periodically reassigns the local NICs to the node's addresses, so that a NIC that has recovered
   // is used again.
   // REQUIRES: only one thread calls this method at a time.
-  void choose_again();
+  void reassign_nics();
   // Lists each local NIC that is paired with more than one address. The list is used in a warning.
   std::string shared_nics() const;
   void set_gpu(std::string gpu);
@@ -89,9 +89,9 @@ class NetworkPaths {
     Nearness nearness{};
     Via via{};
     bool is_spare = false;
-    // `is_unchecked` is true if this network path is in use but is due for a test, such as a check
+    // `needs_probe` is true if this network path is in use but is due for a test, such as a check
     // that large packets get through.
-    bool is_unchecked = false;
+    bool needs_probe = false;
     bool up = false, proven = false, warned = false, unreported = false;
     // A network path that keeps failing must rest before each retry. `rests` counts the recent
     // failures, and a higher count means a longer rest.
@@ -120,7 +120,7 @@ class NetworkPaths {
   const std::string node_;
   const bool rdma_ = false;
   // This random offset makes different clients start on different paths.
-  const size_t turn_ = random_id().low >> 1;
+  const size_t random_offset_ = random_id().low >> 1;
   size_t first_ = 0;
   // addresses_ and numbers_ need no lock, because only the constructor writes them.
   std::vector<Address> addresses_;
@@ -155,7 +155,7 @@ class Slicer {
   std::mutex mutex_;
   // mutex_ guards the members below.
   std::vector<std::optional<size_t>> worker_paths_;  // A finished worker's path is nullopt.
-  size_t dealt_ = 0;
+  size_t num_assigned_ = 0;
 };
 
 }  // namespace kvstore

@@ -31,7 +31,7 @@ std::vector<Pairing> pairings_for(size_t address, const std::string& ip,
       continue;
     Pairing one{{address, {local.ip, local.nic}, local.nic, local.index == usual->nic},
                 std::min(common_bits(local.ip, ip), local.prefix_bits)};
-    const bool may_bind = !is_flat || stands_alone(local);
+    const bool may_bind = !is_flat || can_bind_to_nic(local);
     if (!may_bind) one.choice.via.nic.clear();
     if (one.choice.is_usual) {
       if (local.ip == usual->source) found.front() = std::move(one);

@@ -173,7 +173,7 @@ PutOutcome DataPath::put(const PutRequest& request, const Memories& blocks,
 PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& blocks,
                                  const CallLimits& limits) {
   if (!path().inlines(blocks)) {
-    std::optional<PutOutcome> outcome = path().put_unasked(request, blocks, limits);
+    std::optional<PutOutcome> outcome = path().put_without_grant(request, blocks, limits);
     return outcome ? std::move(*outcome) : put_in_steps(request, blocks, limits);
   }
   PutOutcome outcome = put_inline(request, blocks, limits);
@@ -292,7 +292,7 @@ void NodeClient::reserve_more(GrantBatch& batch, bool chain, const CallLimits& l
   const Nanos began = monotonic_now();
   while (limits.waits && grants.lacks_room() && early_end(limits) == Status::kOk) {
     wire::ReserveMore message{grants.id, chain, timing.call.room_slice,
-                              disk_is_late(began, limits.deadline)};
+                              demotion_is_overdue(began, limits.deadline)};
     if (limits.deadline != kNever)
       message.wait_ns = std::min(timing.call.room_slice, limits.deadline - monotonic_now());
     wire::Granted granted;

@@ -50,8 +50,8 @@ class DataPath {
                          const CallLimits& limits);
   // Sends the blocks without first waiting for the node to reserve space, which saves a round trip.
   // Returns nullopt if the caller must do a normal put instead.
-  virtual std::optional<PutOutcome> put_unasked(const PutRequest&, const Memories&,
-                                                const CallLimits&) {
+  virtual std::optional<PutOutcome> put_without_grant(const PutRequest&, const Memories&,
+                                                      const CallLimits&) {
     return std::nullopt;
   }
   virtual PutOutcome write_and_commit(RemoteGrants& grants, const Memories& blocks,

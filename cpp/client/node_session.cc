@@ -422,7 +422,7 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
   const auto watched = [&](Connection connection) {
     if (connection.paths != nullptr) {
       const bool has_other = connection.paths->has_other(connection.link->path());
-      connection.link->watch(has_other ? stall_within(wait) : 0);
+      connection.link->watch(has_other ? stall_timeout_for(wait) : 0);
     }
     return connection;
   };
@@ -564,7 +564,7 @@ MaintenanceThread::State NodeSession::upkeep() {
   path_upkeep_.probe();
   if (!probe() && !fail_over()) return MaintenanceThread::State::kSilent;
   if (Io failed = Io::kDone; ensure_session(maintenance_wait(), &failed)) {
-    path_upkeep_.leave_failed();
+    path_upkeep_.leave_failed_paths();
     path_upkeep_.probe_rdma();
     const bool released = send_pending_releases(default_wait());
     // Use a short timeout, so that a hung master does not delay the failover to another master.

@@ -29,7 +29,7 @@ constexpr uint64_t kPutChunkBytesMin = uint64_t{2} << 20;
 constexpr uint64_t kPutChunkBytesMax = uint64_t{64} << 20;
 // A zero-copy send costs an extra acknowledgement message, so it is used only for replies of at
 // least this many bytes.
-constexpr uint64_t kConfirmedBytesMin = uint64_t{2} << 20;
+constexpr uint64_t kZeroCopyBytesMin = uint64_t{2} << 20;
 // A small put can send its blocks before it reads the reply to its Reserve request. That reply must
 // fit into the socket's buffer, so such a put is limited to this many blocks.
 constexpr size_t kUnaskedBlocksMax = 512;
@@ -154,7 +154,7 @@ bool gains_from_zero_copy(std::span<const BlockMemory> targets) {
     // On some AMD CPUs, a local zero-copy send is slow if the target buffer is misaligned.
     if (!target.in_small_pieces() && kernel_copies_slowly_to(first)) slow_bytes += target.bytes();
   }
-  return bytes >= kConfirmedBytesMin && slow_bytes <= bytes / 8;
+  return bytes >= kZeroCopyBytesMin && slow_bytes <= bytes / 8;
 }
 
 std::vector<uint32_t> granted_items(const GrantBatch& grants) {
@@ -272,7 +272,7 @@ class TcpPath final : public DataPath {
                              put_rate_.store(0);
                            } else if (done.statuses.back() == Status::kExists &&
                                       end < blocks.size() && !std::exchange(asked, true)) {
-                             zero_held(request.keys.subspan(request.skip), to_send, own);
+                             skip_stored_blocks(request.keys.subspan(request.skip), to_send, own);
                            }
                            return done;
                          });
@@ -280,11 +280,11 @@ class TcpPath final : public DataPath {
 
   // Sends the blocks without waiting to hear whether the node needs them, which saves a round trip.
   // Little is wasted, because a cluster client has already checked which blocks are missing.
-  std::optional<PutOutcome> put_unasked(const PutRequest& request, const Memories& blocks,
-                                        const CallLimits& limits) override {
+  std::optional<PutOutcome> put_without_grant(const PutRequest& request, const Memories& blocks,
+                                              const CallLimits& limits) override {
     const uint64_t bytes = total_bytes(blocks);
     if (!session_.options().member || session_.wire_version() < 3 ||
-        bytes > wire::kUnaskedBytesMax || blocks.size() > kUnaskedBlocksMax ||
+        bytes > wire::kEagerWriteBytesMax || blocks.size() > kUnaskedBlocksMax ||
         limits.deadline == kNever || limits.must_yield() || session_.tcp_paths() != nullptr)
       return std::nullopt;
     if (!request.is_confirmed()) return PutOutcome::all(blocks.size(), Status::kCancelled);
@@ -314,7 +314,7 @@ class TcpPath final : public DataPath {
       return outcome;
     }
     wire::PutDone done;
-    commit_behind(exchange, *grants, bytes, limits, &done);
+    commit_pipelined(exchange, *grants, bytes, limits, &done);
     return end_put(exchange, *grants, true, std::move(done), limits);
   }
 
@@ -333,7 +333,7 @@ class TcpPath final : public DataPath {
     do {
       exchange.wait.deadline = deadline;
       committing = send_blocks(exchange, grants, items, blocks, {}, limits);
-      commit_behind(exchange, grants, bytes, limits, &done);
+      commit_pipelined(exchange, grants, bytes, limits, &done);
     } while (exchange.fail_over() && !(committing && exchange.was_served(&done, false)));
     return end_put(exchange, grants, committing, std::move(done), limits);
   }
@@ -422,8 +422,8 @@ class TcpPath final : public DataPath {
 
  private:
   // Sends the commit without waiting for the reply to the preceding Write, then reads both replies.
-  static void commit_behind(Exchange& exchange, const RemoteGrants& grants, uint64_t bytes,
-                            const CallLimits& limits, wire::PutDone* done) {
+  static void commit_pipelined(Exchange& exchange, const RemoteGrants& grants, uint64_t bytes,
+                               const CallLimits& limits, wire::PutDone* done) {
     wire::Written written;
     const size_t end = limits.is_cancelled() ? 0 : grants.items.size();
     exchange.send(commit_message(grants, end, Status::kCancelled));
@@ -468,8 +468,8 @@ class TcpPath final : public DataPath {
 
   // Sets to_send[i] to zero if the node already holds block i. Errors are ignored, because the put
   // itself will report them.
-  void zero_held(std::span<const BlockKey> keys, std::span<uint64_t> to_send,
-                 const CallLimits& limits) {
+  void skip_stored_blocks(std::span<const BlockKey> keys, std::span<uint64_t> to_send,
+                          const CallLimits& limits) {
     wire::Held answer;
     session_.ask(wire::Exists{{keys.begin(), keys.end()}}, &answer, client_.reply_wait(limits),
                  true);

@@ -128,7 +128,7 @@ class Routing {
       if (io != Io::kLost && io != Io::kTimedOut) return io;
       if (const Io over = check_deadline(wait); over != Io::kDone) return over;
       if (on_gpu) {
-        remote_memory.lose_gpus();
+        remote_memory.disable_gpudirect();
       } else if (remote_memory.paths().up(*path)) {
         remote_memory.paths().fail(
             *path, io == Io::kLost ? "its connection has failed" : "it has stalled");
@@ -167,13 +167,13 @@ class UcxPath final : public DataPath {
     // Strided reads cannot go straight to the GPU, because the CPU must pick out the wanted bytes.
     if (device.paths().direct()) return range.stride == 0;
     const auto remote_memory = session_.remote_memory(session_.incarnation());
-    if (remote_memory != nullptr && remote_memory->reaches_gpus())
-      remote_memory->lose_gpus("the GPU takes the staged path");
+    if (remote_memory != nullptr && remote_memory->uses_gpudirect())
+      remote_memory->disable_gpudirect("the GPU takes the staged path");
     return false;
   }
   std::string gpu_path(const Device& device) const override {
     const auto remote_memory = session_.remote_memory(session_.incarnation());
-    if (remote_memory != nullptr && remote_memory->reaches_gpus())
+    if (remote_memory != nullptr && remote_memory->uses_gpudirect())
       return device.describe("by GPUDirect, reordered on the GPU");
     return DataPath::gpu_path(device) +
            (remote_memory == nullptr ? "" : remote_memory->why_no_gpudirect());
@@ -195,13 +195,14 @@ class UcxPath final : public DataPath {
     CallLimits own = limits;
     own.yield_until = 0;
     std::atomic<Status> failed{Status::kOk};
-    overlap(split_into_rounds(sizes, range, paths, [&](size_t) { return grants.part_bytes; }),
-            blocks, limits, [&](std::span<const Round> rounds) {
-              for (size_t i = 0; i < rounds.size() && failed.load() == Status::kOk; ++i) {
-                const Status status = write_round(routing, grants, rounds[i], blocks, own);
-                if (status != Status::kOk) failed.store(status);
-              }
-            });
+    run_in_parallel(
+        split_into_rounds(sizes, range, paths, [&](size_t) { return grants.part_bytes; }), blocks,
+        limits, [&](std::span<const Round> rounds) {
+          for (size_t i = 0; i < rounds.size() && failed.load() == Status::kOk; ++i) {
+            const Status status = write_round(routing, grants, rounds[i], blocks, own);
+            if (status != Status::kOk) failed.store(status);
+          }
+        });
     return failed.load();
   }
 
@@ -226,18 +227,19 @@ class UcxPath final : public DataPath {
     Routing routing(session_, *remote_memory, Flow::kIn);
     std::atomic<Io> failed{Io::kDone};  // After one chunk has failed, the others are not tried.
     std::atomic<bool> revoked{false};
-    overlap(split_into_rounds(outcome.bytes, range, paths,
-                              [&](size_t i) { return items[i]->part_bytes; }),
-            blocks, limits, [&](std::span<const Round> rounds) {
-              bool unseen = false;
-              for (const Round& round : rounds) {
-                if (round.offset == 0 || outcome.statuses[round.first] == Status::kOk)
-                  unseen |=
-                      read_round(routing, leases, first, round, blocks, limits, &failed, &outcome);
-              }
-              if (!verify_at_node(leases, first, rounds[0], unseen, blocks, limits, &outcome))
-                revoked.store(true);
-            });
+    run_in_parallel(
+        split_into_rounds(outcome.bytes, range, paths,
+                          [&](size_t i) { return items[i]->part_bytes; }),
+        blocks, limits, [&](std::span<const Round> rounds) {
+          bool unseen = false;
+          for (const Round& round : rounds) {
+            if (round.offset == 0 || outcome.statuses[round.first] == Status::kOk)
+              unseen |=
+                  read_round(routing, leases, first, round, blocks, limits, &failed, &outcome);
+          }
+          if (!verify_at_node(leases, first, rounds[0], unseen, blocks, limits, &outcome))
+            revoked.store(true);
+        });
     outcome.revoked = revoked.load();
     return outcome;
   }
@@ -245,8 +247,9 @@ class UcxPath final : public DataPath {
  private:
   // Processes a transfer's chunks in parallel on the copy threads. All chunks of one block go to
   // the same thread.
-  void overlap(const std::vector<Round>& rounds, const Memories& blocks, const CallLimits& limits,
-               const std::function<void(std::span<const Round>)>& work) {
+  void run_in_parallel(const std::vector<Round>& rounds, const Memories& blocks,
+                       const CallLimits& limits,
+                       const std::function<void(std::span<const Round>)>& work) {
     std::vector<std::span<const Round>> runs;
     for (const Round& round : rounds) {
       if (round.offset == 0) runs.emplace_back(&round, 0);
@@ -318,7 +321,7 @@ class UcxPath final : public DataPath {
     Io io = Io::kDone;
     if (path) {
       remote_memory.address(*path, &message);
-      message.wait_ns = RemoteMemory::one_try(wait).deadline - monotonic_now();
+      message.wait_ns = RemoteMemory::attempt_deadline(wait).deadline - monotonic_now();
       // After a timeout, we may reuse the buffer while the node is still reading it. That is
       // harmless, because the timed-out blocks are never committed.
       Exchange exchange(session_, wait);
@@ -388,7 +391,8 @@ class UcxPath final : public DataPath {
         item->extents = staged_extents(at, round.range, size);
         at += size;
       }
-      if (path) return routing.remote_memory.read(*path, pieces, RemoteMemory::one_try(wait));
+      if (path)
+        return routing.remote_memory.read(*path, pieces, RemoteMemory::attempt_deadline(wait));
       return receive_round(
           {leases.id, static_cast<uint32_t>(first + round.first),
            std::vector(staged.items.size(), round.bytes), round.range.first, round.range.bytes},

@@ -7,7 +7,7 @@
 
 namespace kvstore {
 
-Nanos stall_within(const Deadline& wait) {
+Nanos stall_timeout_for(const Deadline& wait) {
   return std::clamp((wait.deadline - monotonic_now()) / 8, timing.network.stall_min,
                     timing.network.stall_max);
 }
@@ -16,8 +16,8 @@ Nanos stall_within(const Deadline& wait) {
 // large message, because a path with a wrong MTU delivers only small packets.
 std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::DialOptions wanted,
                                    const Deadline& wait, Failure* failure, bool probes) {
-  paths.aim(path, &wanted);
-  wanted.stall = paths.has_other(path) ? stall_within(wait) : 0;
+  paths.fill_dial_options(path, &wanted);
+  wanted.stall = paths.has_other(path) ? stall_timeout_for(wait) : 0;
   auto link = Link::open(wanted, wait, failure);
   if (link == nullptr) return nullptr;
   if (wire::Probed echo; probes && link->version() >= 4) {
@@ -64,7 +64,7 @@ void PathUpkeep::probe() {
   const uint64_t incarnation = session_.incarnation();
   lock.unlock();
   if (stalled && paths->up(of_control)) paths->fail(of_control, "it has stalled");
-  paths->choose_again();
+  paths->reassign_nics();
   for (const size_t path : paths->due()) {
     Failure failure;
     const Deadline wait = session_.default_wait(8 * timing.network.stall_max);
@@ -88,11 +88,11 @@ void PathUpkeep::probe() {
   }
 }
 
-void PathUpkeep::leave_failed() {
+void PathUpkeep::leave_failed_paths() {
   std::unique_lock lock(session_.mutex_);
   const std::shared_ptr<NetworkPaths> paths = session_.current_.paths;
   if (paths == nullptr || session_.control_ == nullptr || session_.health_.is_silent()) return;
-  const bool moves = !paths->up(session_.control_->path()) || !claimants_.empty();
+  const bool moves = !paths->up(session_.control_->path()) || !unconfirmed_controls_.empty();
   const ConnectionPool::Links stranded = session_.pool_.take_stranded();
   lock.unlock();
   if (moves) move_control();
@@ -100,7 +100,7 @@ void PathUpkeep::leave_failed() {
   // These connections are on dead network paths, so the node cannot see us close them. Tell it over
   // a working path. If that fails, TCP keepalive cleans up.
   for (const auto& link : stranded) {
-    if (session_.ask(link->severing(), &severed, session_.default_wait(), true) != Io::kDone)
+    if (session_.ask(link->sever_message(), &severed, session_.default_wait(), true) != Io::kDone)
       return;
   }
   for (const size_t path : paths->take_unreported())
@@ -120,8 +120,8 @@ void PathUpkeep::move_control() {
     session_.give(std::move(next), true);
     return;
   }
-  std::vector<wire::Sever> messages{control->severing()};
-  for (const auto& link : claimants_) messages.push_back(link->severing());
+  std::vector<wire::Sever> messages{control->sever_message()};
+  for (const auto& link : unconfirmed_controls_) messages.push_back(link->sever_message());
   // The node is about to close the old control connection. Other threads must not react by
   // reconnecting.
   session_.connecting_ = true;
@@ -133,8 +133,9 @@ void PathUpkeep::move_control() {
   auto link = session_.give(std::move(next), false);
   lock.lock();
   session_.connecting_ = false;
-  if (moved) claimants_.clear();
-  if (control != nullptr) (moved ? control : claimants_.emplace_back()) = std::move(link);
+  if (moved) unconfirmed_controls_.clear();
+  if (control != nullptr)
+    (moved ? control : unconfirmed_controls_.emplace_back()) = std::move(link);
   session_.changed_.notify_all();
 }
 
@@ -143,7 +144,8 @@ void PathUpkeep::probe_rdma() {
   const std::shared_ptr<RemoteMemory> remote_memory = session_.current_.remote_memory;
   if (remote_memory == nullptr) return;
   Link::DialOptions wanted = session_.data_connection();
-  if (const auto& paths = session_.current_.paths) paths->aim(paths->pick({}), &wanted);
+  if (const auto& paths = session_.current_.paths)
+    paths->fill_dial_options(paths->pick({}), &wanted);
   lock.unlock();
   remote_memory->probe(wanted);
   for (const wire::Ping& ping : remote_memory->take_updates())

@@ -23,9 +23,11 @@ class PathUpkeep {
   // Probes the TCP paths. Call it before probing the node itself, because a failed path makes a
   // healthy node look unresponsive.
   void probe();
-  void leave_failed();
+  void leave_failed_paths();
   void probe_rdma();
-  void forget_session() { claimants_.clear(); }  // REQUIRES: the session's mutex is held.
+  void forget_session() {
+    unconfirmed_controls_.clear();
+  }  // REQUIRES: the session's mutex is held.
 
  private:
   void move_control();
@@ -33,12 +35,12 @@ class PathUpkeep {
   NodeSession& session_;
   // This list holds the connections from failed move_control() calls. They stay open because the
   // node may have adopted one as its control connection. The session's mutex guards the list.
-  ConnectionPool::Links claimants_;
+  ConnectionPool::Links unconfirmed_controls_;
 };
 
 // Returns how long to wait for a TCP ACK before a network path counts as stalled. The wait is about
 // an eighth of the call's remaining time, which leaves time to try another path.
-Nanos stall_within(const Deadline& wait);
+Nanos stall_timeout_for(const Deadline& wait);
 std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::DialOptions wanted,
                                    const Deadline& wait, Failure* failure, bool probes = false);
 

@@ -35,12 +35,13 @@ class PendingReleases {
     }
     return true;
   }
-  // A closing client calls this to send up to kUnreadMax queued lease releases. Otherwise the node
-  // could keep those leases until the client's process exits.
+  // A closing client calls this to send up to kBufferedReleasesMax queued lease releases. Otherwise
+  // the node could keep those leases until the client's process exits.
   void write_releases(Link& control, uint64_t incarnation) const {
     const std::lock_guard lock(mutex_);
     for (const PendingRelease& pending_release :
-         std::span(pending_releases_).first(std::min(pending_releases_.size(), kUnreadMax))) {
+         std::span(pending_releases_)
+             .first(std::min(pending_releases_.size(), kBufferedReleasesMax))) {
       if (pending_release.lease == 0 || pending_release.incarnation != incarnation) continue;
       // Do not wait for a reply. A hung node will read the message when it recovers.
       if (control.say(wire::Release{pending_release.lease, true}, {0, nullptr, nullptr}) !=
@@ -50,12 +51,13 @@ class PendingReleases {
   }
   bool fit_into_socket() const {
     const std::lock_guard lock(mutex_);
-    return pending_releases_.size() <= kUnreadMax;
+    return pending_releases_.size() <= kBufferedReleasesMax;
   }
 
  private:
-  // The socket's buffer has room for kUnreadMax release messages, so sending them never blocks.
-  static constexpr size_t kUnreadMax = 64;
+  // The socket's buffer has room for kBufferedReleasesMax release messages, so sending them never
+  // blocks.
+  static constexpr size_t kBufferedReleasesMax = 64;
   mutable std::mutex mutex_;
   std::vector<PendingRelease> pending_releases_;  // This queue is guarded by mutex_.
 };

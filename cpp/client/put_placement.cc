@@ -14,7 +14,7 @@ PutPlacement::PutPlacement(size_t num_nodes, std::vector<size_t> items, unsigned
 bool PutPlacement::begin_replica() {
   if (failed_ || replicas_ >= wanted_) return false;
   left_ = items_;
-  for (const size_t node : std::exchange(answered_, {})) order_.push_back({node, true});
+  for (const size_t node : std::exchange(retry_nodes_, {})) order_.push_back({node, true});
   return true;
 }
 
@@ -50,7 +50,7 @@ void PutPlacement::on_result(const Step& step, std::span<const Status> statuses)
     held_[step.node].resize(items_.back() + 1);
     held_[step.node][step.items[i]] = true;
   }
-  if (answers && ended.size() < items_.size()) answered_.push_back(step.node);
+  if (answers && ended.size() < items_.size()) retry_nodes_.push_back(step.node);
   std::erase_if(left_, [&](size_t item) { return std::ranges::binary_search(ended, item); });
   if (left_.empty() && !failed_) ++replicas_;
 }

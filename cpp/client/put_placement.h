@@ -54,9 +54,9 @@ class PutPlacement {
   const unsigned wanted_;
   const bool chain_;
   std::deque<Visit> order_;
-  // answered_ lists the nodes to try again for the next replica. They have responded, but do not
+  // retry_nodes_ lists the nodes to try again for the next replica. They have responded, but do not
   // hold all the blocks yet.
-  std::vector<size_t> answered_;
+  std::vector<size_t> retry_nodes_;
   // held_[n][i] says whether node n has block i. A row stays empty until its node has a block.
   std::vector<std::vector<bool>> held_;
   // Replicas are placed one at a time. left_ lists the blocks that still lack the current replica.

@@ -14,7 +14,7 @@ namespace kvstore {
 namespace {
 
 // These constants bound the interval at which a node is polled for its RDMA remote keys.
-constexpr Nanos kAskSoonest = kMillisecond, kAskLatest = 1000 * kMillisecond;
+constexpr Nanos kKeyPollIntervalMin = kMillisecond, kKeyPollIntervalMax = 1000 * kMillisecond;
 
 std::vector<std::string> nics_in(const Fabrics& fabrics) {
   std::vector<std::string> nics;
@@ -73,7 +73,7 @@ RemoteMemory::RemoteMemory(Options options, Link& link, wire::Reach reach, wire:
       link_(&link),
       reach_(std::move(reach)),
       nics_(std::move(node.nics)),
-      blocks_(node.blocks),
+      pool_address_(node.blocks),
       reads_back_(link.version() >= 3),
       paths_(options_.node, nics_in(options_.fabrics), options_.home),
       pairs_(options_.fabrics.size()) {
@@ -83,9 +83,9 @@ RemoteMemory::RemoteMemory(Options options, Link& link, wire::Reach reach, wire:
   // NOLINTNEXTLINE(concurrency-mt-unsafe): nobody changes the environment meanwhile
   const char* const wanted = getenv("KVSTORE_GPUDIRECT");
   if (wanted == nullptr || std::string_view(wanted) != "1") return;
-  no_gpus_ = nullptr;
+  gpudirect_off_reason_ = nullptr;
   for (const auto& each : options_.fabrics) {
-    if (const char* const why = each->gpudirect_refusal()) no_gpus_ = why;
+    if (const char* const why = each->gpudirect_refusal()) gpudirect_off_reason_ = why;
   }
 }
 
@@ -101,7 +101,7 @@ RemoteMemory::~RemoteMemory() {
 void RemoteMemory::take_keys(wire::Reached* reached) {
   if (reached->pieces.size() != nics_.size() || reached->piece_bytes == 0) return;
   piece_bytes_ = reached->piece_bytes;
-  pieces_ = std::move(reached->pieces);
+  remote_keys_ = std::move(reached->pieces);
   has_keys_.store(true);
 }
 
@@ -116,7 +116,7 @@ Io RemoteMemory::ask_for_keys(Link& node) {
 // The node has no RDMA remote keys until it has registered its pool. This function polls the node
 // for the keys. It has no deadline, because registering a large pool takes minutes.
 Io RemoteMemory::wait_for_keys(const Link::DialOptions& node) {
-  const std::lock_guard lock(asking_);
+  const std::lock_guard lock(key_fetch_mutex_);
   if (!awaits_keys()) return Io::kDone;
   Failure failure{Io::kLost};
   const Nanos began = monotonic_now();
@@ -124,7 +124,8 @@ Io RemoteMemory::wait_for_keys(const Link::DialOptions& node) {
   if (link == nullptr) return failure.io;
   while (true) {
     if (const Io io = ask_for_keys(*link); io != Io::kDone || !awaits_keys()) return io;
-    const Nanos pause = std::clamp((monotonic_now() - began) / 8, kAskSoonest, kAskLatest);
+    const Nanos pause =
+        std::clamp((monotonic_now() - began) / 8, kKeyPollIntervalMin, kKeyPollIntervalMax);
     for (Nanos slept = 0; slept < pause && !ending_.load(); slept += kIoSlice)
       std::this_thread::sleep_for(std::chrono::nanoseconds(std::min(pause - slept, kIoSlice)));
     if (ending_.load()) return Io::kCancelled;
@@ -157,7 +158,7 @@ void RemoteMemory::probe(const std::optional<Link::DialOptions>& node) {
 // are assumed to be cabled alike, and NICs are paired by name or index. Otherwise the choice is
 // random.
 size_t RemoteMemory::first_choice(size_t path) const {
-  if (nics_.size() != pairs_.size()) return (turn_ + path) % nics_.size();
+  if (nics_.size() != pairs_.size()) return (random_nic_offset_ + path) % nics_.size();
   const auto same = std::ranges::find(nics_, fabric(path).nic(), &wire::Nic::name);
   return same == nics_.end() ? path : static_cast<size_t>(same - nics_.begin());
 }
@@ -208,7 +209,7 @@ Io RemoteMemory::try_pair(size_t path, const std::optional<Link::DialOptions>& n
   const Nanos timeout =
       std::max(timing.network.rdma_probe, paths_.has_worked(path) ? 0 : options_.timeout);
   const size_t theirs = pairs_[path].theirs.load();
-  if (pieces_[theirs].keys.empty()) {
+  if (remote_keys_[theirs].keys.empty()) {
     lanes->clear();
     *error = "the node could not register its pool there, and its log says why";
     return Io::kLost;
@@ -229,7 +230,8 @@ Io RemoteMemory::try_pair(size_t path, const std::optional<Link::DialOptions>& n
   }
   if (io == Io::kTimedOut)
     *error += ": no answer in " + std::to_string(timeout / (1000 * kMillisecond)) + " s";
-  if (io == Io::kDone && emulated && reaches_gpus()) lose_gpus("UCX only emulates RDMA reads");
+  if (io == Io::kDone && emulated && uses_gpudirect())
+    disable_gpudirect("UCX only emulates RDMA reads");
   return io;
 }
 
@@ -318,7 +320,7 @@ std::vector<wire::Ping> RemoteMemory::take_updates() {
 
 // ---- moving bytes ------------------------------------------------------------------------------
 
-Deadline RemoteMemory::one_try(Deadline call) {
+Deadline RemoteMemory::attempt_deadline(Deadline call) {
   const Nanos now = monotonic_now();
   call.deadline = std::min(call.deadline,
                            now + std::clamp((call.deadline - now) / 4, timing.network.rdma_try_min,
@@ -330,13 +332,13 @@ Io RemoteMemory::read(size_t path, std::span<const Piece> pieces, const Deadline
   std::vector<Fabric::Copy> copies;
   copies.reserve(pieces.size());
   const size_t theirs = pairs_[path].theirs.load();
-  const std::vector<std::string>& keys = pieces_[theirs].keys;
+  const std::vector<std::string>& keys = remote_keys_[theirs].keys;
   for (const auto& [target, source] : pieces) {
     for (uint64_t done = 0; done < source.bytes; done += copies.back().bytes) {
       const uint64_t at = source.offset + done;
       if (at / piece_bytes_ >= keys.size()) return Io::kLost;
       const uint64_t bytes = std::min(source.bytes - done, piece_bytes_ - at % piece_bytes_);
-      copies.push_back({target + done, blocks_ + at, bytes, &keys[at / piece_bytes_]});
+      copies.push_back({target + done, pool_address_ + at, bytes, &keys[at / piece_bytes_]});
     }
   }
   return fabric(path).read(nics_[theirs].address, copies, wait);
@@ -349,14 +351,14 @@ void RemoteMemory::address(size_t path, wire::Fetch* message) const {
 }
 
 std::string RemoteMemory::gpus() const {
-  const char* const why = no_gpus_.load();
+  const char* const why = gpudirect_off_reason_.load();
   if (why == nullptr) return "; a GPU's memory too (GPUDirect)";
   if (*why == '\0') return "";  // GPUDirect was not requested.
   return "; blocks on a GPU pass through the host's memory: " + std::string(why);
 }
 
 std::string RemoteMemory::why_no_gpudirect() const {
-  const char* const why = no_gpus_.load();
+  const char* const why = gpudirect_off_reason_.load();
   return why == nullptr || *why == '\0' ? "" : " (no GPUDirect: " + std::string(why) + ")";
 }
 

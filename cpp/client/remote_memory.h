@@ -62,7 +62,7 @@ class RemoteMemory {
   // ---- moving bytes
   // Returns the deadline for one RDMA read. It leaves the call enough time to retry on another NIC,
   // and then over TCP.
-  static Deadline one_try(Deadline call);
+  static Deadline attempt_deadline(Deadline call);
   struct Piece {
     uint8_t* target;
     Extent source;  // `source` is the byte range to read within the node's pool.
@@ -76,8 +76,10 @@ class RemoteMemory {
   Fabric& fabric(size_t path) const { return *options_.fabrics[path]; }
 
   // Returns whether GPUDirect is on. It is off by default, and turns itself off after a failure.
-  bool reaches_gpus() const { return no_gpus_.load() == nullptr; }
-  void lose_gpus(const char* why = "a NIC could not reach it") { no_gpus_ = why; }
+  bool uses_gpudirect() const { return gpudirect_off_reason_.load() == nullptr; }
+  void disable_gpudirect(const char* why = "a NIC could not reach it") {
+    gpudirect_off_reason_ = why;
+  }
   // Returns the GPUDirect status as text, to append to the description of the UCX transports.
   std::string gpus() const;
   // Returns why GPUDirect is off, in parentheses, or "" if it works or was not requested.
@@ -111,23 +113,24 @@ class RemoteMemory {
   // list has one unnamed entry.
   const std::vector<wire::Nic> nics_;
   // The node's pool starts at this address in the node's process.
-  const uint64_t blocks_;
+  const uint64_t pool_address_;
   // If set, the node can test RDMA by reading the client's memory. Older nodes cannot.
   const bool reads_back_;
-  const size_t turn_ = random_id().low >> 1;
+  const size_t random_nic_offset_ = random_id().low >> 1;
   NetworkPaths paths_;
   std::vector<Pair> pairs_;
-  std::mutex asking_;  // This mutex lets one probe fetch the remote keys while the others wait.
+  std::mutex
+      key_fetch_mutex_;  // This mutex lets one probe fetch the remote keys while the others wait.
   std::atomic<bool> has_keys_{false};
   // Each RDMA remote key covers this many bytes of the pool. Once has_keys_ is set, neither this
   // size nor the keys change.
   uint64_t piece_bytes_ = 0;
-  // pieces_[i] holds the RDMA remote keys for reading the pool through the node's NIC i.
-  std::vector<wire::PieceKeys> pieces_;
+  // remote_keys_[i] holds the RDMA remote keys for reading the pool through the node's NIC i.
+  std::vector<wire::PieceKeys> remote_keys_;
   std::atomic<bool> ending_{false};
-  // no_gpus_ is null while GPUDirect is on, and "" if the user never enabled it. After a failure,
-  // it holds the error message.
-  std::atomic<const char*> no_gpus_{""};
+  // gpudirect_off_reason_ is null while GPUDirect is on, and "" if the user never enabled it. After
+  // a failure, it holds the error message.
+  std::atomic<const char*> gpudirect_off_reason_{""};
   mutable std::mutex mutex_;
   std::condition_variable probed_;
 };

@@ -35,7 +35,7 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
     if (done || kind_ == Kind::kUnpin || (answer.is_dead() && can_defer)) {
       if (answer.result == Answer::kApplied) applied_at_ += node.epoch;
       reached_[node.epoch] = answer.member_records;
-      if (!done && list_.defers) away_.emplace(node.epoch, node.address);
+      if (!done && list_.defers) missed_nodes_.emplace(node.epoch, node.address);
       continue;
     }
     blocking_.push_back(node.epoch);
@@ -63,7 +63,7 @@ void Removal::finish(Nanos now) {
   step_ = Step::kDone;
   // Offline nodes need not be told about a clear. Clearing raises the namespace's version number on
   // the master, and a returning node drops all blocks of older versions.
-  if (kind_ == Kind::kClear && (list_.fresh || away_.empty())) return;
+  if (kind_ == Kind::kClear && (list_.fresh || missed_nodes_.empty())) return;
   if (!list_.fresh) {
     // No master answered, so we used a cached list of the cluster's nodes. Check that the list is
     // still current, by comparing its hash with the hashes that the nodes sent.
@@ -71,7 +71,7 @@ void Removal::finish(Nanos now) {
       return node.second != 0 && node.second != list_.member_records;
     };
     const auto agrees = [&](auto& node) { return node.second == list_.member_records; };
-    if (!away_.empty() || list_.any_forgotten ||
+    if (!missed_nodes_.empty() || list_.any_forgotten ||
         (list_.member_records != 0 &&
          (std::ranges::any_of(reached_, differs) || std::ranges::none_of(reached_, agrees))))
       retry("no master answers, and " + absent_nodes() + " may not have been reached",
@@ -79,7 +79,7 @@ void Removal::finish(Nanos now) {
     return;
   }
   to_defer_ = list_.forgotten;
-  for (const auto& [epoch, address] : away_) to_defer_.push_back(epoch);
+  for (const auto& [epoch, address] : missed_nodes_) to_defer_.push_back(epoch);
   std::erase_if(to_defer_, [&](uint64_t epoch) { return deferred_.contains(epoch); });
   if (!to_defer_.empty() ||
       deferred_membership_.value_or(list_.member_records) != list_.member_records)
@@ -98,7 +98,7 @@ void Removal::on_deferred(const wire::Deferred& reply, Nanos now) {
 }
 
 std::string Removal::absent_nodes() const {
-  return away_.empty() ? "the nodes that are away" : away_.begin()->second;
+  return missed_nodes_.empty() ? "the nodes that are away" : missed_nodes_.begin()->second;
 }
 
 void Removal::retry(std::string error, Nanos now, const char* remedy) {

@@ -121,8 +121,8 @@ class Removal {
   // `reached_` holds the ids of the nodes that we need not contact again. Each id maps to that
   // node's hash of the cluster membership, or to 0 if the node sent no hash.
   std::map<uint64_t, uint64_t> reached_;
-  // `away_` maps the id of each node that missed the request to the node's address.
-  std::map<uint64_t, std::string> away_;
+  // `missed_nodes_` maps the id of each node that missed the request to the node's address.
+  std::map<uint64_t, std::string> missed_nodes_;
   std::set<uint64_t> deferred_;
   std::vector<uint64_t> to_defer_, blocking_;
   std::optional<uint64_t> deferred_membership_;

@@ -45,8 +45,8 @@ std::vector<Address> parse_addresses(const std::string& text, std::string* error
   return addresses;
 }
 
-std::vector<Address> each_master(std::span<const Address> masters, const Deadline& wait,
-                                 bool* resolved) {
+std::vector<Address> resolve_masters(std::span<const Address> masters, const Deadline& wait,
+                                     bool* resolved) {
   std::vector<Address> each;
   const auto add = [&](const Address& master) {
     if (std::ranges::count(each, master.text(), &Address::text) == 0) each.push_back(master);

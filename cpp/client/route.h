@@ -28,8 +28,8 @@ std::vector<Address> parse_addresses(const std::string& text, std::string* error
 
 // One DNS name may stand for several masters. This function expands such names into IP addresses,
 // preferring IPv4. It sets `*resolved` if any lookup succeeds.
-std::vector<Address> each_master(std::span<const Address> masters, const Deadline& wait,
-                                 bool* resolved);
+std::vector<Address> resolve_masters(std::span<const Address> masters, const Deadline& wait,
+                                     bool* resolved);
 
 // Returns the address to dial for a node, given that this client reaches the master at `master`.
 std::optional<Address> dial_address(const std::string& address, wire::Route route,

@@ -31,13 +31,13 @@ class Speed {
 
  private:
   static constexpr size_t kSizes = 8;
-  static size_t size_of(uint64_t bytes);
+  static size_t size_class_of(uint64_t bytes);
 
   std::atomic<bool> slow_{false};
   std::atomic<Nanos> avoided_until_{0};
   mutable std::mutex mutex_;  // This mutex guards the members below.
-  // Calls are grouped by size. `ns_a_byte_` is each group's moving average of the time per byte.
-  std::array<double, kSizes> ns_a_byte_{};
+  // Calls are grouped by size. `ns_per_byte_` is each group's moving average of the time per byte.
+  std::array<double, kSizes> ns_per_byte_{};
   // `strikes_` is the number of consecutive slow calls in each size class.
   std::array<unsigned, kSizes> strikes_{};
   // `slow_size_` is the smallest size class in which the node was slow. The node counts as

@@ -8,7 +8,7 @@ namespace kvstore {
 
 UcxBuffers::Buffer UcxBuffers::take(RemoteMemory& remote_memory, std::optional<size_t> path,
                                     uint64_t bytes, GpuCall* gpu, const Deadline& wait) {
-  if (gpu != nullptr && path && remote_memory.reaches_gpus() && bytes <= kStagingBufferBytes) {
+  if (gpu != nullptr && path && remote_memory.uses_gpudirect() && bytes <= kStagingBufferBytes) {
     if (Buffer buffer = take_on_gpu(remote_memory, *path, gpu->device(), wait)) return buffer;
   }
   std::string error;
@@ -67,7 +67,7 @@ std::unique_ptr<UcxBuffers::OnGpu> UcxBuffers::make_on_gpu(RemoteMemory& remote_
   auto made = std::make_unique<OnGpu>();
   made->memory = device.allocate(kStagingBufferBytes, &error);
   if (made->memory == nullptr) {
-    remote_memory.lose_gpus("the GPU has no room for a buffer");
+    remote_memory.disable_gpudirect("the GPU has no room for a buffer");
     return nullptr;
   }
   made->fabric = &remote_memory.fabric(path);
@@ -75,9 +75,9 @@ std::unique_ptr<UcxBuffers::OnGpu> UcxBuffers::make_on_gpu(RemoteMemory& remote_
   const RemoteMemory::Piece some{made->memory->bytes().data(), {0, 8}};
   const Io io = made->region == nullptr
                     ? Io::kLost
-                    : remote_memory.read(path, {&some, 1}, RemoteMemory::one_try(wait));
+                    : remote_memory.read(path, {&some, 1}, RemoteMemory::attempt_deadline(wait));
   if (io == Io::kDone && device.flush_rdma_writes(&error)) return made;
-  if (io != Io::kCancelled) remote_memory.lose_gpus();
+  if (io != Io::kCancelled) remote_memory.disable_gpudirect();
   return nullptr;
 }
 

@@ -245,7 +245,7 @@ int DiskFile::void_header() {
   return write_header(random_id(), number_);
 }
 
-int DiskFile::write_number(uint64_t number) {
+int DiskFile::record_transaction(uint64_t number) {
   const std::lock_guard lock(number_mutex_);
   if (number <= number_) return 0;
   const int error = write_header(id_, number);

@@ -65,7 +65,7 @@ class DiskFile {
   int void_header();
   // Records in the file header that the journal has reached transaction `number`. After a restart,
   // a journal that ends before that transaction is rejected as outdated.
-  int write_number(uint64_t number);
+  int record_transaction(uint64_t number);
   int sync() const;
 
  private:

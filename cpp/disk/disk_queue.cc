@@ -106,15 +106,16 @@ class ThreadQueue final : public DiskQueue {
 
 DiskMemory::DiskMemory(size_t bytes)
     : size_(bytes),
-      memory_(nullptr, Free{std::align_val_t{bytes < kDiskPage ? kDiskAlign : kDiskPage}}) {
+      memory_(nullptr, Free{std::align_val_t{bytes < kDiskHugePageBytes ? kDiskAlign
+                                                                        : kDiskHugePageBytes}}) {
   memory_.reset(static_cast<uint8_t*>(operator new(bytes, memory_.get_deleter().alignment)));
   // Huge pages are only an optimization, so a failure of madvise() is ignored.
-  if (bytes >= kDiskPage) madvise(memory_.get(), bytes, MADV_HUGEPAGE);
+  if (bytes >= kDiskHugePageBytes) madvise(memory_.get(), bytes, MADV_HUGEPAGE);
 }
 
 void DiskMemory::Free::operator()(uint8_t* memory) const { operator delete(memory, alignment); }
 
-std::shared_ptr<DiskMemory> DiskMemories::take(size_t bytes) {
+std::shared_ptr<DiskMemory> DiskMemoryPool::take(size_t bytes) {
   const size_t wanted = std::bit_ceil(std::max(bytes, kDiskAlign));
   std::unique_ptr<DiskMemory> memory;
   {
@@ -134,7 +135,7 @@ std::shared_ptr<DiskMemory> DiskMemories::take(size_t bytes) {
           }};
 }
 
-void DiskMemories::give(std::unique_ptr<DiskMemory> memory) {
+void DiskMemoryPool::give(std::unique_ptr<DiskMemory> memory) {
   const std::lock_guard lock(mutex_);
   if (kept_ + memory->bytes().size() > kept_max_) return;
   kept_ += memory->bytes().size();

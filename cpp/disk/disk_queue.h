@@ -22,7 +22,7 @@ namespace kvstore {
 inline constexpr size_t kDiskAlign = 4096;
 // I/O buffers of at least this size use huge pages, which the kernel can pin more cheaply. With
 // 4 KiB pages, a block read spent 1/8 of its CPU time on pinning.
-inline constexpr uint64_t kDiskPage = uint64_t{2} << 20;
+inline constexpr uint64_t kDiskHugePageBytes = uint64_t{2} << 20;
 inline constexpr uint64_t disk_aligned(uint64_t bytes) {
   return (bytes + kDiskAlign - 1) / kDiskAlign * kDiskAlign;
 }
@@ -44,9 +44,9 @@ class DiskMemory {
 
 // This class is a pool of large I/O buffers. A buffer returns to the pool when its last shared_ptr
 // is destroyed.
-class DiskMemories : public std::enable_shared_from_this<DiskMemories> {
+class DiskMemoryPool : public std::enable_shared_from_this<DiskMemoryPool> {
  public:
-  explicit DiskMemories(size_t kept_max) : kept_max_(kept_max) {}
+  explicit DiskMemoryPool(size_t kept_max) : kept_max_(kept_max) {}
   std::shared_ptr<DiskMemory> take(size_t bytes);  // Returns a buffer of at least this size.
 
  private:

@@ -34,7 +34,7 @@ void DiskRuns::begin_run() {
   const std::lock_guard lock(mutex_);
   if (runs_.size() == DiskHistory::kRunsMax) return;
   runs_.push_back({random_id().low | 1, 0});
-  durable_at_ = write();
+  history_transaction_ = write();
 }
 
 void DiskRuns::trim() {
@@ -49,7 +49,7 @@ void DiskRuns::trim() {
 std::vector<DiskPosition> DiskRuns::durable() const {
   const std::lock_guard lock(mutex_);
   std::vector<DiskPosition> runs = runs_;
-  if (const uint64_t number = disk_.last_journaled(); number < durable_at_) {
+  if (const uint64_t number = disk_.last_journaled(); number < history_transaction_) {
     runs.pop_back();
   } else if (!runs.empty()) {
     runs.back().number = number;

@@ -38,8 +38,9 @@ class DiskRuns {
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
   std::vector<DiskPosition> runs_;
-  // `durable_at_` identifies the journal transaction that adds this process to the disk's history.
-  uint64_t durable_at_ = 0;
+  // `history_transaction_` identifies the journal transaction that adds this process to the disk's
+  // history.
+  uint64_t history_transaction_ = 0;
 };
 
 }  // namespace kvstore

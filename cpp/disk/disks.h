@@ -156,12 +156,12 @@ class Disks {
   std::optional<Regions::Room> find_room(uint64_t length, uint32_t stream, bool* later);
   bool fits(uint64_t bytes);
   bool wait_for_journals(Nanos deadline);
-  bool void_all();
+  bool invalidate_headers();
   bool any_other_on(const Regions& disk) const;
   // Records whether `disk` is stale, which means that it has missed block deletions. A failed disk
   // cannot record that itself, so the entry goes into the other disks' journals.
   // REQUIRES: mutex_ is held.
-  void report_to_others(const Regions& disk, bool stale);
+  void record_staleness(const Regions& disk, bool stale);
   void keep_stale_marks();
   void note_peers(const std::set<std::string>& known,
                   const std::vector<std::optional<JournalTable>>& heads);

@@ -66,7 +66,7 @@ void Disks::note(const std::string& key, const std::string& value) {
   for (const auto& disk : disks_) disk->note(key, value);
 }
 
-void Disks::report_to_others(const Regions& disk, bool stale) {
+void Disks::record_staleness(const Regions& disk, bool stale) {
   if (stale_[disk.number()] == stale) return;
   stale_[disk.number()] = stale;
   for (const auto& other : disks_) {
@@ -79,19 +79,19 @@ void Disks::keep_stale_marks() {
   const std::lock_guard lock(mutex_);
   for (const auto& disk : disks_) {
     const bool journaled = disk->wait_journaled(0);
-    if (journaled && disk->on()) report_to_others(*disk, false);
-    if (!journaled && !disk->on() && any_other_on(*disk)) report_to_others(*disk, true);
+    if (journaled && disk->on()) record_staleness(*disk, false);
+    if (!journaled && !disk->on() && any_other_on(*disk)) record_staleness(*disk, true);
   }
 }
 
 bool Disks::wait_journaled(Nanos deadline) {
-  return unjournaled_ ? void_all() : wait_for_journals(deadline);
+  return unjournaled_ ? invalidate_headers() : wait_for_journals(deadline);
 }
 
 // Without a journal, deleted blocks could reappear after a restart. To prevent that, this function
 // invalidates each disk's file header, which makes the next startup discard all blocks. This works
 // even on a full file system.
-bool Disks::void_all() {
+bool Disks::invalidate_headers() {
   const std::lock_guard lock(mutex_);
   voided_ = voided_ || (missing_.empty() && std::ranges::all_of(disks_, &Regions::void_blocks));
   return voided_;
@@ -104,7 +104,7 @@ bool Disks::wait_for_journals(Nanos deadline) {
     if (!any_other_on(*disk)) return false;
     {
       const std::lock_guard lock(mutex_);
-      report_to_others(*disk, true);
+      record_staleness(*disk, true);
     }
     bool marked = false;
     for (const auto& other : disks_)

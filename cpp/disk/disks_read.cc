@@ -11,7 +11,8 @@ namespace {
 
 // A read() call submits no more requests while it has this many bytes in flight.
 constexpr uint64_t kReadWindow = uint64_t{32} << 20;
-constexpr Nanos kLook = 50 * kMillisecond;  // A waiting read checks for cancellation this often.
+constexpr Nanos kCancelPollInterval =
+    50 * kMillisecond;  // A waiting read checks for cancellation this often.
 
 // Blocks that are adjacent on disk, as those of one prompt usually are, are read with a single
 // request of up to this size.
@@ -23,7 +24,7 @@ constexpr uint64_t kJoinedMax = uint64_t{512} << 10;
 constexpr uint64_t kDirectBytesMin = uint64_t{128} << 10;
 // Disk reads are submitted in batches of about this many bytes. The disk can then work on one batch
 // while memory is allocated for the next.
-constexpr uint64_t kStartedAtOnce = uint64_t{2} << 20;
+constexpr uint64_t kSubmitBatchBytes = uint64_t{2} << 20;
 
 using Result = TierReader::Result;
 
@@ -89,11 +90,11 @@ class Arrivals {
 // This class hands out bounce buffers for disk reads. Small reads share one huge page.
 class Landing {
  public:
-  explicit Landing(DiskMemories& memories) : memories_(memories) {}
+  explicit Landing(DiskMemoryPool& memories) : memories_(memories) {}
   bool give_memory(ReadChunk* chunk) {
     if (left_.size() < chunk->length) {
       try {
-        memory_ = memories_.take(std::max(chunk->length, kDiskPage));
+        memory_ = memories_.take(std::max(chunk->length, kDiskHugePageBytes));
       } catch (const std::bad_alloc&) {
         return false;
       }
@@ -106,7 +107,7 @@ class Landing {
   }
 
  private:
-  DiskMemories& memories_;
+  DiskMemoryPool& memories_;
   std::shared_ptr<DiskMemory> memory_;
   std::span<uint8_t> left_;
 };
@@ -114,7 +115,7 @@ class Landing {
 // DiskRead holds the state of one Disks::read() call.
 class DiskRead {
  public:
-  DiskRead(Disks& disks, DiskMemories& memories, std::span<const DiskFound> wanted,
+  DiskRead(Disks& disks, DiskMemoryPool& memories, std::span<const DiskFound> wanted,
            const TierReader& reader)
       : disks_(disks), wanted_(wanted), reader_(reader), landing_(memories) {}
 
@@ -122,7 +123,7 @@ class DiskRead {
     while (monotonic_now() < reader_.deadline && !reader_.stopped()) {
       start_more();
       if (next_ == wanted_.size() && awaited_bytes() == 0) break;
-      const Nanos until = std::min(reader_.deadline, monotonic_now() + kLook);
+      const Nanos until = std::min(reader_.deadline, monotonic_now() + kCancelPollInterval);
       for (const ReadChunk& chunk : arrivals_->wait(until)) hand_over(chunk);
     }
     for (size_t i = 0; i < next_; ++i) {
@@ -149,7 +150,7 @@ class DiskRead {
   void start_more() {
     while (next_ < wanted_.size() && awaited_bytes() < kReadWindow) {
       std::vector<Regions::Requests> requests(disks_.size());
-      for (uint64_t bytes = 0; next_ < wanted_.size() && bytes < kStartedAtOnce;)
+      for (uint64_t bytes = 0; next_ < wanted_.size() && bytes < kSubmitBatchBytes;)
         bytes += add_chunk(&requests[wanted_[next_].ref.disk]);
       for (size_t i = 0; i < disks_.size(); ++i) disks_.disk(i).start(std::move(requests[i]));
     }

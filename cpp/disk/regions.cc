@@ -10,12 +10,13 @@ namespace kvstore {
 namespace {
 
 constexpr uint32_t kNoRegion = UINT32_MAX;
-// A disk normally has at most kInMemoryMax write buffers. Each buffer is the size of one region.
-constexpr uint32_t kInMemoryMax = 3;
+// A disk normally has at most kWriteBuffersMax write buffers. Each buffer is the size of one
+// region.
+constexpr uint32_t kWriteBuffersMax = 3;
 // A region is written in pieces of this size, so that reads and journal writes do not queue behind
 // a whole region.
 constexpr uint64_t kWritePiece = uint64_t{4} << 20;
-constexpr uint64_t kWrittenAtOnce = 2 * kWritePiece;
+constexpr uint64_t kWriteWindow = 2 * kWritePiece;
 // Background eviction pauses once this many regions of a disk have room for new blocks.
 constexpr size_t kRegionsAheadMax = 8;
 // A write buffer stays open for small blocks if at least 1/16 of it is still usable.
@@ -115,10 +116,10 @@ std::optional<Regions::Room> Regions::take_room(uint32_t number, uint64_t length
 
 // Returns whether the disk has reached its limit on write buffers. Each active write stream needs
 // its own buffer, so the limit grows with the number of active streams.
-bool Regions::writes_enough() const {
+bool Regions::at_buffer_limit() const {
   const auto idle = std::ranges::count(std::span(filling_).first(kStreamsMax), kNoRegion);
-  return num_in_memory_ + 1 >=
-         kInMemoryMax + std::max(1U, kStreamsMax - static_cast<uint32_t>(idle));
+  return num_write_buffers_ + 1 >=
+         kWriteBuffersMax + std::max(1U, kStreamsMax - static_cast<uint32_t>(idle));
 }
 
 uint64_t Regions::smallest_block() const {
@@ -127,7 +128,7 @@ uint64_t Regions::smallest_block() const {
 }
 
 bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
-  while (!ready_.empty() && !writes_enough()) {
+  while (!ready_.empty() && !at_buffer_limit()) {
     // Free space is about to shrink, so wake the background eviction thread.
     common_->want_work();
     const uint32_t number = ready_.front();
@@ -151,7 +152,7 @@ bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
     region.next_position = 0;
     smallest_ = {block_bytes, smallest_[0]};
     filling_[stream] = number;
-    ++num_in_memory_;
+    ++num_write_buffers_;
     return true;
   }
   return false;
@@ -225,7 +226,7 @@ void Regions::write_pieces(const std::shared_ptr<Writing>& writing, Requests* ou
   const auto has_more = [&] {
     return writing->error == 0 && writing->next_range < region.unwritten.size();
   };
-  while (has_more() && !closed_ && writing->bytes_in_flight < kWrittenAtOnce) {
+  while (has_more() && !closed_ && writing->bytes_in_flight < kWriteWindow) {
     Region::Range& range = region.unwritten[writing->next_range];
     const auto bytes = std::min<uint32_t>(kWritePiece, range.bytes);
     out->push_back({file_->descriptor(), true, file_->offset_of(writing->region) + range.offset,
@@ -285,8 +286,8 @@ void Regions::written(const Writing& writing) {
     if (region.packed_for != 0) {
       // The write failed during compaction, so all of the region's blocks are dropped. Record that
       // in the journal, so that they cannot reappear after a restart.
-      note_absence(writing.region);
-      region.forgotten_by = going_;
+      delete_region_entries(writing.region);
+      region.forgotten_by = deletion_transaction_;
     }
     leaving_.push_front(writing.region);
     set_room(writing.region, writing.started_bytes);
@@ -295,10 +296,10 @@ void Regions::written(const Writing& writing) {
   usage_.written_bytes += writing.started_bytes;
   region.written_generation = region.generation;
   region.memory.reset();
-  --num_in_memory_;
+  --num_write_buffers_;
   ++common_->catch_ups;
   note_region(writing.region);
-  names_region_ = true;
+  needs_data_sync_ = true;
   if (std::exchange(region.packed_for, 0) == 0) return keep(writing.region, smallest_block());
   is_packing_ = false;
   region.state = State::kReady;
@@ -345,7 +346,7 @@ uint64_t Regions::free_bytes() const {
 
 bool Regions::behind() const {
   const std::lock_guard lock(mutex_);
-  return on() && is_in_use_ && (ready_.empty() || writes_enough());
+  return on() && is_in_use_ && (ready_.empty() || at_buffer_limit());
 }
 
 // ---- find --------------------------------------------------------------------------------------
@@ -500,7 +501,7 @@ void Regions::make_ready(uint32_t number) {
   if (region.has_spared) note_region(number);
   ready_.push_back(number);
   leaving_.erase(std::ranges::find(leaving_, number));
-  if (std::exchange(region.state, State::kReady) == State::kLost) --num_in_memory_;
+  if (std::exchange(region.state, State::kReady) == State::kLost) --num_write_buffers_;
   region.memory.reset();
   ++common_->catch_ups;
   if (region.live > 0) return;
@@ -549,7 +550,7 @@ std::string Regions::audit() const {
     live += of_region;
     in_memory += region.memory == nullptr ? 0 : 1;
   }
-  if (in_memory != num_in_memory_) return "regions in memory are miscounted";
+  if (in_memory != num_write_buffers_) return "regions in memory are miscounted";
   if (live != usage_.blocks || bytes != usage_.bytes) return "blocks on disk are miscounted";
   return order_.audit();
 }

@@ -108,8 +108,8 @@ struct DisksCommon {
   void follow(const PlanTerms& terms);
   std::optional<PlanTerms> plan_is_active();
 
-  const std::shared_ptr<DiskMemories> memories =
-      std::make_shared<DiskMemories>(uint64_t{256} << 20);
+  const std::shared_ptr<DiskMemoryPool> memories =
+      std::make_shared<DiskMemoryPool>(uint64_t{256} << 20);
   // `clock` converts last-access times to wall-clock time. It does not change after startup.
   StampClock clock;
   std::atomic<uint64_t> last_generation{0};
@@ -266,11 +266,12 @@ class Regions {
   using Region = DiskRegion;
   using State = DiskRegion::State;
   // This struct describes how the disk was divided into regions before this restart.
-  struct Cut {
+  struct RegionLayout {
     uint64_t region_bytes = 0;
-    // `in_turn` is the number of disks that shared one journal, which is normally 1. In kvstore
-    // 0.1, all disks shared a journal, and regions were numbered round-robin across the disks.
-    uint32_t in_turn = 1;
+    // `disks_per_journal` is the number of disks that shared one journal, which is normally 1. In
+    // kvstore 0.1, all disks shared a journal, and regions were numbered round-robin across the
+    // disks.
+    uint32_t disks_per_journal = 1;
     // `differs` is true if the region layout has changed since the journal was written.
     bool differs = false;
   };
@@ -297,7 +298,7 @@ class Regions {
 
   // REQUIRES: mutex_ is held for all methods from here to note_change(). These methods do no I/O.
   // They append their requests to `out`, and the caller submits the requests after unlocking.
-  bool writes_enough() const;  // Returns whether the limit on write buffers has been reached.
+  bool at_buffer_limit() const;  // Returns whether the limit on write buffers has been reached.
   std::optional<Room> take_room(uint32_t number, uint64_t length);
   // Returns the on-disk size of the smallest block that was added recently.
   uint64_t smallest_block() const;
@@ -318,11 +319,11 @@ class Regions {
   void note_region(uint32_t number);
   void journal_metadata(uint32_t number, const RegionTable& table);
   void note_removal(DiskRef ref);
-  void note_absence(uint32_t number);
+  void delete_region_entries(uint32_t number);
   void begin_leaving(uint32_t number);
   bool journal_hangs() const;
   // Advances the journal's transaction counter to at least `number`.
-  void count_from(uint64_t number);
+  void advance_transaction_number(uint64_t number);
   void note_change(std::string key, std::optional<std::string> value, bool going);
 
   void piece_written(const std::shared_ptr<Writing>& writing, uint64_t bytes, int error);
@@ -339,8 +340,8 @@ class Regions {
   const bool journal_;
   std::atomic<bool> on_{true};
   std::atomic<Stamp> next_victim_{0};
-  // `restored_cut_` is the disk's layout before the restart. Only begin_restore() modifies it.
-  Cut restored_cut_;
+  // `previous_layout_` is the disk's layout before the restart. Only begin_restore() modifies it.
+  RegionLayout previous_layout_;
 
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
@@ -371,21 +372,22 @@ class Regions {
   // `is_packing_` is true while a region is being compacted. Only one is compacted at a time,
   // because each needs a buffer.
   bool is_packing_ = false;
-  uint32_t num_in_memory_ = 0;
+  uint32_t num_write_buffers_ = 0;
   uint32_t num_unused_ = 0;  // `num_unused_` counts the regions that have never been written.
   std::vector<JournalChange> changes_;
-  std::vector<std::string> words_;
+  std::vector<std::string> log_messages_;
   // `taken_` is the sequence number of the last journal transaction that next_batch() returned.
   uint64_t taken_ = 0;
   Nanos taken_at_ = 0;
-  // `going_` is the number of the journal transaction that wait_journaled() waits for by default.
+  // `deletion_transaction_` is the number of the journal transaction that wait_journaled() waits
+  // for by default.
   // It covers all block deletions so far.
-  uint64_t going_ = 0;
+  uint64_t deletion_transaction_ = 0;
   uint64_t journaled_ = 0;
   unsigned failed_reads_ = 0;
   // A block's data must be durable before the journal lists the block. This flag therefore tells
   // next_batch() to sync the data file before the next journal transaction.
-  bool names_region_ = false;
+  bool needs_data_sync_ = false;
   bool left_out_ = false;
   bool probing_ = false;
   bool closed_ = false;

@@ -10,7 +10,7 @@ namespace kvstore {
 namespace {
 
 // A disk counts as hung if it completes none of its pending requests for this long.
-constexpr Nanos kSilence = 5'000 * kMillisecond;
+constexpr Nanos kHungDiskTimeout = 5'000 * kMillisecond;
 // A disk is taken offline after 4 reads in a row have failed.
 constexpr unsigned kFailedReadsMax = 4;
 
@@ -20,8 +20,8 @@ void Regions::turn_off(const std::string& why, int error) {
   ++usage_.errors;
   if (!on_.exchange(false)) return;
   ++common_->switches;
-  words_.push_back("ssd off: " + why);
-  if (error != 0) words_.back() += ": " + errno_text(error);
+  log_messages_.push_back("ssd off: " + why);
+  if (error != 0) log_messages_.back() += ": " + errno_text(error);
   common_->want_work();
   batch_ready_.notify_all();
 }
@@ -47,7 +47,7 @@ Nanos Regions::silent_since() const {
 }
 
 void Regions::look_after() {
-  const bool disk_hangs = silent_since() < monotonic_now() - kSilence;
+  const bool disk_hangs = silent_since() < monotonic_now() - kHungDiskTimeout;
   {
     const std::lock_guard lock(mutex_);
     if (on() && disk_hangs) turn_off("the disk does not answer");
@@ -75,7 +75,7 @@ void Regions::probed(int error) {
   probing_ = false;
   if (error != 0 || on() || held_back_) return;
   turn_on();
-  words_.emplace_back("ssd on again");
+  log_messages_.emplace_back("ssd on again");
 }
 
 void Regions::turn_on() {

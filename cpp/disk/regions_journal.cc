@@ -9,7 +9,7 @@
 namespace kvstore {
 namespace {
 
-constexpr std::chrono::milliseconds kLookAtJournal{20};
+constexpr std::chrono::milliseconds kJournalPollInterval{20};
 
 // Reads a disk region's block list from the journal, and leaves out deleted blocks. Returns nullopt
 // if the list is corrupt.
@@ -36,8 +36,8 @@ std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
 // The size of a disk region has changed to `to_bytes`. This function works out which new region
 // each block in `table` falls into, without moving any data. `begin` is the old region's byte
 // offset.
-void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
-               std::map<uint32_t, RegionTable>* cut) {
+void remap_to_new_regions(uint64_t begin, RegionTable table, uint64_t to_bytes,
+                          std::map<uint32_t, RegionTable>* cut) {
   for (RegionTable::Line& line : table.lines) {
     const uint64_t at = begin + line.offset;
     RegionTable& into = (*cut)[static_cast<uint32_t>(at / to_bytes)];
@@ -53,7 +53,7 @@ void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
 void Regions::note_region(uint32_t number) {
   const RegionTable table = regions_[number].table(true);
   regions_[number].has_spared = false;
-  if (table.lines.empty()) return note_absence(number);
+  if (table.lines.empty()) return delete_region_entries(number);
   note_change(journal_key('r', number), table.encode(), false);
   // The journal's 'x' entries list the indexes of this region's deleted blocks. Clear them, because
   // new blocks may reuse those indexes.
@@ -80,7 +80,7 @@ void Regions::note_removal(DiskRef ref) {
               journal_text(regions_[ref.region].written_generation), true);
 }
 
-void Regions::note_absence(uint32_t number) {
+void Regions::delete_region_entries(uint32_t number) {
   for (const char letter : {'r', 'x', 'u'})
     note_change(journal_key(letter, number), std::nullopt, true);
 }
@@ -95,19 +95,19 @@ void Regions::begin_leaving(uint32_t number) {
     if (place.fate == Place::Fate::kVictim) place.fate = Place::Fate::kLeaving;
   }
   note_region(number);
-  if (!changes_.empty()) going_ = taken_ + 1;
+  if (!changes_.empty()) deletion_transaction_ = taken_ + 1;
   leaving_.push_back(number);
   order_.withdraw(number);
   set_room(number, file_->region_bytes() - region.retained_bytes());
   region.state = State::kLeaving;
-  region.forgotten_by = going_;
+  region.forgotten_by = deletion_transaction_;
   common_->want_work();
 }
 
 void Regions::note_change(std::string key, std::optional<std::string> value, bool going) {
   if (!journal_ || left_out_) return;
   changes_.push_back({std::move(key), std::move(value)});
-  if (going) going_ = taken_ + 1;
+  if (going) deletion_transaction_ = taken_ + 1;
   batch_ready_.notify_all();
 }
 
@@ -138,7 +138,7 @@ Regions::JournalBatch Regions::next_batch(Nanos until) {
   taken_at_ = monotonic_now();
   batch.changes.push_back({"id", journal_text(file_->id())});
   batch.changes.push_back({"number", journal_text(batch.number)});
-  if (!std::exchange(names_region_, false)) return batch;
+  if (!std::exchange(needs_data_sync_, false)) return batch;
   lock.unlock();
   // The data file is synced first, because the journal must list only durable blocks, and a
   // completed write may still be in the disk's volatile cache.
@@ -154,13 +154,14 @@ Regions::JournalBatch Regions::next_batch(Nanos until) {
 
 std::vector<std::string> Regions::words(Nanos until) {
   std::unique_lock lock(mutex_);
-  batch_ready_.wait_until(lock, to_time_point(until), [this] { return woken_ || !words_.empty(); });
-  return std::exchange(words_, {});
+  batch_ready_.wait_until(lock, to_time_point(until),
+                          [this] { return woken_ || !log_messages_.empty(); });
+  return std::exchange(log_messages_, {});
 }
 
 void Regions::say(std::string line) {
   const std::lock_guard lock(mutex_);
-  words_.push_back(std::move(line));
+  log_messages_.push_back(std::move(line));
   batch_ready_.notify_all();
 }
 
@@ -168,11 +169,11 @@ void Regions::journaled(uint64_t number) {
   bool going = false;
   {
     const std::lock_guard lock(mutex_);
-    going = going_ > journaled_;
+    going = deletion_transaction_ > journaled_;
   }
   // If blocks were deleted, save the journal's transaction number in the data file. A restart uses
   // that number to detect an outdated journal, which would bring those blocks back.
-  const int error = going ? file_->write_number(number) : 0;
+  const int error = going ? file_->record_transaction(number) : 0;
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("the journal's transaction number cannot be written", error);
   journaled_ = number;
@@ -187,10 +188,10 @@ bool Regions::journal_hangs() const {
 
 bool Regions::wait_journaled(Nanos deadline, bool all, const std::function<bool()>& given_up) {
   std::unique_lock lock(mutex_);
-  const uint64_t wanted = all ? taken_ + (changes_.empty() ? 0 : 1) : going_;
+  const uint64_t wanted = all ? taken_ + (changes_.empty() ? 0 : 1) : deletion_transaction_;
   while (journaled_ < wanted && !journal_hangs() && monotonic_now() < deadline &&
          !(given_up && given_up()))
-    write_done_.wait_for(lock, kLookAtJournal);
+    write_done_.wait_for(lock, kJournalPollInterval);
   return journaled_ >= wanted;
 }
 
@@ -198,26 +199,26 @@ void Regions::begin_empty(uint64_t last_number, bool new_id) {
   const int error = new_id ? file_->reinitialize() : 0;
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("its header cannot be written", error);
-  count_from(last_number);
+  advance_transaction_number(last_number);
   note_change("cut", journal_text(file_->region_bytes()), true);
 }
 
-void Regions::count_from(uint64_t number) {
-  const bool going = going_ > journaled_;
+void Regions::advance_transaction_number(uint64_t number) {
+  const bool going = deletion_transaction_ > journaled_;
   taken_ = journaled_ = std::max(number, taken_);
-  if (going) going_ = taken_ + 1;
+  if (going) deletion_transaction_ = taken_ + 1;
 }
 
 uint64_t Regions::begin_restore(const JournalTable& head) {
   const DiskFile::Found& header = file_->found();
   const uint64_t region_bytes = file_->region_bytes();
-  Cut& cut = restored_cut_;
-  cut = head.contains("cut") ? Cut{journal_number(head, "cut"), 1}
-                             : Cut{header.region_bytes, header.num_files};
+  RegionLayout& cut = previous_layout_;
+  cut = head.contains("cut") ? RegionLayout{journal_number(head, "cut"), 1}
+                             : RegionLayout{header.region_bytes, header.num_files};
   cut.differs = header.num_files != 1 || header.region_bytes != region_bytes ||
                 cut.region_bytes != region_bytes;
   const std::lock_guard lock(mutex_);
-  count_from(journal_number(head, "number"));
+  advance_transaction_number(journal_number(head, "number"));
   if (cut.differs) {
     // The disk is now divided into regions differently than before the restart. Delete the journal
     // entries of the old regions. New entries follow in the same transaction.
@@ -225,12 +226,12 @@ uint64_t Regions::begin_restore(const JournalTable& head) {
   }
   if (cut.differs || header.num_regions != regions_.size())
     note_change("cut", journal_text(region_bytes), true);
-  return region_bytes / std::gcd(cut.region_bytes, region_bytes) * cut.in_turn;
+  return region_bytes / std::gcd(cut.region_bytes, region_bytes) * cut.disks_per_journal;
 }
 
 void Regions::restore(const RegionLines& lines, const Space& space, const Know& know) {
   const uint64_t region_bytes = file_->region_bytes();
-  const Cut& cut = restored_cut_;
+  const RegionLayout& cut = previous_layout_;
   const auto take = [&](uint32_t region, RegionTable& found) {
     std::erase_if(found.lines, [&](const RegionTable::Line& line) {
       return line.offset + line.record.length > region_bytes ||
@@ -246,13 +247,14 @@ void Regions::restore(const RegionLines& lines, const Space& space, const Know& 
   for (const auto& [key, value] : lines) {
     if (key[0] != 'r' || key.size() != 5) continue;
     const uint32_t region = region_in(key);
-    if (region % cut.in_turn != file_->found().file) continue;
+    if (region % cut.disks_per_journal != file_->found().file) continue;
     if (!cut.differs && region >= regions_.size()) {
       // The capacity was reduced, and this region is now beyond the end of the file.
       const std::lock_guard lock(mutex_);
-      note_absence(region);
+      delete_region_entries(region);
     } else if (auto found = table_of(region, lines, space, common_->clock); found && cut.differs) {
-      cut_again(region / cut.in_turn * cut.region_bytes, std::move(*found), region_bytes, &resized);
+      remap_to_new_regions(region / cut.disks_per_journal * cut.region_bytes, std::move(*found),
+                           region_bytes, &resized);
     } else if (found) {
       take(region, *found);
     }
@@ -292,7 +294,7 @@ void Regions::restore_region(uint32_t number, const RegionTable& table) {
   --num_unused_;
   usage_.blocks += table.lines.size();
   usage_.bytes += bytes;
-  if (restored_cut_.differs) note_region(number);
+  if (previous_layout_.differs) note_region(number);
   keep(number, smallest);
 }
 

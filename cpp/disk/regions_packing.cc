@@ -66,7 +66,7 @@ void Regions::write_packed(std::span<const DiskFound> blocks, std::shared_ptr<Di
     Region& region = regions_[number];
     region.unwritten = {{bytes, 0}};
     region.memory = std::move(memory);
-    ++num_in_memory_;
+    ++num_write_buffers_;
     for (const DiskFound& block : blocks) region.places[block.ref.position].offset = block.offset;
     leaving_.erase(std::ranges::find(leaving_, number));
     write_out(number, &out);

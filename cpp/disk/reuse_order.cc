@@ -10,7 +10,7 @@ namespace {
 using Fate = DiskPlace::Fate;
 
 // A disk region is worth writing to again once 1/8 of it is free or marked for eviction.
-constexpr uint64_t kFairGapShare = 8;
+constexpr uint64_t kReusableGapDivisor = 8;
 // One call to choose() normally marks at most two disk regions' worth of blocks for eviction.
 constexpr uint64_t kVictimRegions = 2;
 constexpr unsigned kRegionsTried = 16;
@@ -71,7 +71,7 @@ ReuseOrder::ReuseOrder(std::vector<DiskRegion>& regions, uint64_t region_bytes)
 // ---- blocks ------------------------------------------------------------------------------------
 
 // Inserts an element at the vacant `index`, and sifts it up or down to restore heap order.
-void ReuseOrder::sift(Heap& heap, size_t index, Aged moved) {
+void ReuseOrder::sift(Heap& heap, size_t index, HeapEntry moved) {
   const auto fill_from = [&](size_t other) {
     heap[index] = heap[other];
     place_of(heap[index].block).heap_index = static_cast<uint32_t>(index);
@@ -105,7 +105,7 @@ void ReuseOrder::add(Block block) {
 void ReuseOrder::leave_heap(const DiskPlace& place) {
   const auto at = heaps_.find({place.space, place.eviction_class});
   Heap& heap = at->second;
-  const Aged last = heap.back();
+  const HeapEntry last = heap.back();
   heap.pop_back();
   if (place.heap_index < heap.size()) sift(heap, place.heap_index, last);
   if (heap.empty()) heaps_.erase(at);
@@ -213,7 +213,7 @@ std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
     victims.take();
     if (!victims.empty() && victims.next().region == block.region) continue;
     const Rank& rank = *rank_of_[block.region];
-    if (rank.offered && rank.reclaimable_bytes >= region_bytes_ / kFairGapShare &&
+    if (rank.offered && rank.reclaimable_bytes >= region_bytes_ / kReusableGapDivisor &&
         has_gap(block.region, request.block_bytes))
       return block.region;
   }
@@ -227,7 +227,7 @@ void ReuseOrder::choose_victims(const Request& request) {
       std::max(regions_.size() * region_bytes_ / kReclaimableShare, region_bytes_);
   const uint64_t before = reclaimable_bytes_;
   for (NextVictims victims(*this, request.plan, nullptr); !victims.empty(); victims.take()) {
-    const bool has_fair_gap = most_reclaimable() >= region_bytes_ / kFairGapShare;
+    const bool has_fair_gap = most_reclaimable() >= region_bytes_ / kReusableGapDivisor;
     const uint64_t step = (has_fair_gap ? kVictimRegions : kRegionsTried) * region_bytes_;
     const bool enough = reclaimable_bytes_ >= std::min(target, before + step) ||
                         (has_fair_gap && victims.next_is_retained());

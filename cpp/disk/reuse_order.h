@@ -73,11 +73,11 @@ class ReuseOrder {
  private:
   // This struct is a block's entry in an LRU heap. A block leaves its heap when it is marked for
   // eviction.
-  struct Aged {
+  struct HeapEntry {
     Stamp stamp = 0;
     Block block;
   };
-  using Heap = std::deque<Aged>;
+  using Heap = std::deque<HeapEntry>;
   using HeapKey = std::pair<const std::string*, EvictionClass>;
   class NextVictims;
   // Rank is the sort key that decides which disk region is reused next. The region with the most
@@ -93,7 +93,7 @@ class ReuseOrder {
   };
 
   DiskPlace& place_of(Block block) const { return regions_[block.region].places[block.position]; }
-  void sift(Heap& heap, size_t index, Aged moved);
+  void sift(Heap& heap, size_t index, HeapEntry moved);
   void leave_heap(const DiskPlace& place);
   void make_victim(Block block);
   void set_rank(uint32_t region, bool offered, uint64_t reclaimable_bytes);

@@ -4,7 +4,7 @@ namespace kvstore {
 
 EvictionOrder::EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock)
     : clock_(clock),
-      rule_(kind, clock.timed() ? kClockedBatchesPerBlock : kBatchesPerBlock,
+      rule_(kind, clock.timed() ? kAgePenaltyMicros : kAgePenaltyRequests,
             kind == PolicyKind::kAdaptive),
       frames_(std::make_unique<FrameUse[]>(num_frames)),
       oldest_(std::make_unique<std::atomic<Stamp>[]>(kStripes * num_lists_ * (kNumClasses + 1))),

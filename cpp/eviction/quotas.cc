@@ -4,11 +4,11 @@ namespace kvstore {
 namespace {
 
 constexpr double kFillMin = 7.0 / 8;
-// kLittle is the margin for checks such as "the tenant has nearly reached its quota".
-constexpr double kLittle = 1.0 / 16;
+// kUsageMargin is the margin for checks such as "the tenant has nearly reached its quota".
+constexpr double kUsageMargin = 1.0 / 16;
 // A tenant still counts as over quota for 50 ms after its usage drops. The value is in BatchClock
 // ticks, which are microseconds.
-constexpr uint64_t kBeyondBatches = 50'000;
+constexpr uint64_t kOverQuotaHoldMicros = 50'000;
 constexpr double kRounding = 1e-9;  // This tolerance lets a tenant use exactly 100% of its quota.
 // A node reports an over-quota tenant's memory as room for new blocks. Amounts below 1/8 of the
 // node's DRAM are ignored, because new blocks would soon evict each other in so little room.
@@ -177,11 +177,11 @@ double Quotas::fill() const {
 
 // Padding and free slots waste some DRAM, so a node can fill up before any tenant reaches its
 // quota. Quotas are therefore enforced early, for example at 90%. Returns that fraction.
-double Quotas::share_max() const { return std::max(fill(), kFillMin); }
+double Quotas::over_quota_threshold() const { return std::max(fill(), kFillMin); }
 
 std::vector<Tenant*> Quotas::over_quota() const {
   if (!any()) return {};
-  const double most = share_max();
+  const double most = over_quota_threshold();
   std::vector<std::pair<double, Tenant*>> found;
   {
     const std::lock_guard lock(mutex_);
@@ -205,7 +205,7 @@ bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
   const double share_there = cluster_share_;
   lock.unlock();
   const double share_here = static_cast<double>(here) / static_cast<double>(pool_bytes_);
-  const double nearly_all = fill() - kLittle;
+  const double nearly_all = fill() - kUsageMargin;
   return here > tenant.dram.bytes() && share_here > nearly_all && share_there < nearly_all &&
          over_quota().empty();
 }
@@ -213,10 +213,11 @@ bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
 // A tenant may normally evict other tenants' blocks. It loses that right when it exceeds its quota,
 // or when it should use an emptier node instead.
 Quotas::MayEvict Quotas::may_evict(Tenant& tenant, uint64_t batch) const {
-  if (tenant.dram.share() >= share_max()) tenant.beyond_until.store(batch + kBeyondBatches);
+  if (tenant.dram.share() >= over_quota_threshold())
+    tenant.beyond_until.store(batch + kOverQuotaHoldMicros);
   if (batch < tenant.beyond_until.load()) return MayEvict::kOwnBlocks;
   if (!has_room_only_elsewhere(tenant)) return MayEvict::kAnyBlock;
-  const double least = 4 * kLittle * static_cast<double>(pool_bytes_);
+  const double least = 4 * kUsageMargin * static_cast<double>(pool_bytes_);
   return static_cast<double>(tenant.dram.bytes()) < least ? MayEvict::kNothing
                                                           : MayEvict::kOwnBlocks;
 }
@@ -260,7 +261,7 @@ bool Quotas::binds() const {
   if (!any()) return false;
   const std::lock_guard lock(mutex_);
   return std::ranges::any_of(with_quota_, [&](const Tenant* tenant) {
-    return tenant->dram.share() >= kFillMin - kLittle && excess_of(*tenant) > 0;
+    return tenant->dram.share() >= kFillMin - kUsageMargin && excess_of(*tenant) > 0;
   });
 }
 

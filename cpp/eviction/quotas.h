@@ -119,7 +119,7 @@ class Quotas {
   uint64_t excess_of(const Tenant& tenant) const;
   void unlist(const LockedStripe& stripe, uint32_t id);
   double fill() const;
-  double share_max() const;
+  double over_quota_threshold() const;
   bool has_room_only_elsewhere(const Tenant& tenant) const;
 
   const Stripes& stripes_;

@@ -12,7 +12,7 @@ constexpr uint64_t kStealAgeRatio = 2;
 std::optional<LockedEntry> Victims::next(const Query& query) {
   if (query.size_class) return oldest(*query.size_class, query.limit);
   if (planned_.is_active(clock_.current())) {
-    if (auto found = given_up(query); found || query.spares_retained) return found;
+    if (auto found = next_from_plan(query); found || query.spares_retained) return found;
   }
   return query.tenant == nullptr ? std::nullopt : quotas_.oldest(*query.tenant, query.limit);
 }
@@ -23,7 +23,7 @@ std::optional<Victims::Query> Victims::batch_query(SizeClass size_class) const {
 }
 
 // Returns a block that the adaptive policy is willing to evict (planned_order.h).
-std::optional<LockedEntry> Victims::given_up(const Query& query) {
+std::optional<LockedEntry> Victims::next_from_plan(const Query& query) {
   if (query.tenant != nullptr) {
     auto found = quotas_.oldest(*query.tenant, query.limit);
     if (found && !planned_.spares(found->stripe, found->id)) return found;

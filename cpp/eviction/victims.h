@@ -77,7 +77,7 @@ class Victims {
   Stamp next_stamp(uint64_t batch) const;
 
  private:
-  std::optional<LockedEntry> given_up(const Query& query);
+  std::optional<LockedEntry> next_from_plan(const Query& query);
   std::optional<LockedEntry> oldest(SizeClass size_class, Stamp limit);
 
   const uint32_t num_frames_;

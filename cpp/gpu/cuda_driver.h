@@ -27,7 +27,7 @@ inline constexpr int kRelaxed = 2;
 // This argument makes the driver flush the GPUDirect RDMA writes that target the current GPU.
 inline constexpr int kThisContext = 0;
 // With this argument, flush_rdma_writes() makes the writes visible to the GPU that owns the memory.
-inline constexpr int kForItsWork = 100;
+inline constexpr int kFlushToOwner = 100;
 
 struct CopyAttributes {
   int source_order;

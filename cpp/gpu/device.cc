@@ -17,7 +17,7 @@ namespace {
 
 // One core checksums only about 10 GB/s, while PCIe 5 carries 55 GB/s. By default, each GPU
 // therefore gets up to 8 checksum threads.
-constexpr unsigned kCheckers = 8;
+constexpr unsigned kChecksumThreadsMax = 8;
 
 struct Process {
   std::mutex mutex;
@@ -88,7 +88,7 @@ bool read_settings(GpuPaths* paths, std::string* error) {
 // divide the quota among the GPUs, and leave one CPU per GPU for the engine.
 unsigned checking_threads(const HostLimits& host, unsigned gpus) {
   const unsigned share = std::max(host.cpu_quota() / std::max(gpus, 1U), 2U) - 1;
-  return std::min({share, host.cpus(), kCheckers});
+  return std::min({share, host.cpus(), kChecksumThreadsMax});
 }
 
 static std::string bus_id_of(const CudaDriver& driver, int number) {
@@ -259,7 +259,7 @@ bool Device::flush_rdma_writes(std::string* error) const {
     return false;
   }
   return current.entered(error) &&
-         driver_.worked(driver_.flush_rdma_writes(cuda::kThisContext, cuda::kForItsWork),
+         driver_.worked(driver_.flush_rdma_writes(cuda::kThisContext, cuda::kFlushToOwner),
                         "flush GPUDirect RDMA writes", error);
 }
 

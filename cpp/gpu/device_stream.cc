@@ -63,14 +63,15 @@ DeviceStream::~DeviceStream() {
   // it means that the copies have stopped.
   driver.synchronize(stream_);
   driver.destroy_stream(stream_);
-  for (void* const memory : {halves_[0].memory, halves_[1].memory, table_.memory}) {
+  for (void* const memory :
+       {staging_buffers_[0].memory, staging_buffers_[1].memory, table_.memory}) {
     if (memory != nullptr) driver.free_host(memory);
   }
   for (void* const memory : outgrown_) driver.free_host(memory);
 }
 
 uint8_t* DeviceStream::memory(size_t half, uint64_t bytes, std::string* error) {
-  return grow(halves_[half], bytes, error);
+  return grow(staging_buffers_[half], bytes, error);
 }
 
 uint8_t* DeviceStream::grow(PinnedBuffer& buffer, uint64_t bytes, std::string* error) {

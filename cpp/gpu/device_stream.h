@@ -72,7 +72,7 @@ class DeviceStream {
   const GpuPaths& paths_;
   void* const stream_;
   bool busy_ = false;
-  std::array<PinnedBuffer, 2> halves_;
+  std::array<PinnedBuffer, 2> staging_buffers_;
   PinnedBuffer table_;
   std::unique_ptr<DeviceMemory> device_table_;
   // outgrown_ holds buffers that have become too small. They are kept because freeing them would

@@ -89,7 +89,7 @@ class CallStream {
  public:
   explicit CallStream(GpuCall& call) : call_(call), current_(call.device()) {
     if (!call.failed()) stream_ = call.device().take_stream(&error_);
-    noted(stream_ != nullptr);
+    record_result(stream_ != nullptr);
     // Pause the background pinning of host memory while this transfer runs. A transfer that is
     // merely queued should not delay the pinning.
     call.device().calls_running().fetch_add(1);
@@ -103,21 +103,21 @@ class CallStream {
 
   uint8_t* memory(size_t half, uint64_t bytes) {
     uint8_t* const memory = ok_ ? stream_->memory(half, bytes, &error_) : nullptr;
-    noted(memory != nullptr);
+    record_result(memory != nullptr);
     return memory;
   }
   bool copy(std::span<const DeviceCopy> copies, GpuFlow flow) {
     return ok_ && (copies.empty() || call_.await_engine()) &&
-           noted(stream_->copy(copies, flow, &error_));
+           record_result(stream_->copy(copies, flow, &error_));
   }
   bool move(std::span<const BlockSpan> spans, FlatStride flat, GpuFlow flow) {
     return ok_ && (spans.empty() || call_.await_engine()) &&
-           noted(stream_->move(spans, flat, flow, &error_));
+           record_result(stream_->move(spans, flat, flow, &error_));
   }
-  bool wait() { return ok_ && noted(stream_->wait(&error_)); }
+  bool wait() { return ok_ && record_result(stream_->wait(&error_)); }
 
  private:
-  bool noted(bool worked) {
+  bool record_result(bool worked) {
     if (!worked) call_.fail(error_);
     return ok_ = worked;
   }

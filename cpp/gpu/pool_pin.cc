@@ -20,7 +20,7 @@ namespace {
 constexpr uint64_t kPinChunkBytes = 16 * kFrameBytes;
 // While the engine is busy, the pinning thread sleeps four times as long as it works, because
 // pinning can block kernel launches.
-constexpr int kPausePerPin = 4;
+constexpr int kPauseToWorkRatio = 4;
 constexpr std::chrono::milliseconds kCallPoll{1}, kPinPauseMax{200};
 constexpr std::chrono::milliseconds kBackingPoll{50}, kRoomPoll{1000};
 // The pinning thread yields to GPU transfers at most this many times in a row, so that it cannot
@@ -54,8 +54,8 @@ std::string ms_between(Nanos from, Nanos to) {
 // time.
 std::chrono::nanoseconds pause_after(Nanos began) {
   const Nanos now = monotonic_now();
-  const std::chrono::nanoseconds pause(now < engine_busy_until.load() ? kPausePerPin * (now - began)
-                                                                      : 0);
+  const std::chrono::nanoseconds pause(
+      now < engine_busy_until.load() ? kPauseToWorkRatio * (now - began) : 0);
   return std::min<std::chrono::nanoseconds>(pause, kPinPauseMax);
 }
 

@@ -62,7 +62,7 @@ class Tester {
   bool registered_memory() {
     pin_ = device_.pin({host_.data(), kTestBytes}, &error);
     return pin_ != nullptr && by_dma(host_.data(), "a DMA copy of pinned memory") &&
-           (!paths.direct() || by_launch(host_.data(), 640));
+           (!paths.direct() || test_kernel_copy(host_.data(), 640));
   }
 
   // Call this after a test fails. It waits for pending copies, and returns the error message.
@@ -82,7 +82,7 @@ class Tester {
     // Test one length for each of the kernel's access sizes: 16, 8, 4, 2 and 1 bytes. The first
     // length is large, so that a warp has to loop several times.
     return std::ranges::all_of(std::array{640, 24, 12, 6, 3},
-                               [this](int piece) { return by_launch(flat_, piece); });
+                               [this](int piece) { return test_kernel_copy(flat_, piece); });
   }
 
  private:
@@ -92,7 +92,7 @@ class Tester {
     return round_trip(flat, blocks, {}, false, what);
   }
 
-  bool by_launch(uint8_t* flat, int64_t piece) {
+  bool test_kernel_copy(uint8_t* flat, int64_t piece) {
     const auto runs = woven_runs(piece);
     std::vector<BlockMemory> blocks;
     for (const int64_t page : {2, 0, 1}) blocks.emplace_back(kTestMargin + page * 90 * piece, runs);

@@ -10,26 +10,26 @@ namespace {
 
 constexpr std::chrono::milliseconds kStep{250};
 constexpr Nanos kDelay = 500 * kMillisecond, kSharedDelay = 1'500 * kMillisecond;
-constexpr Nanos kWishTtl = 10'000 * kMillisecond;
+constexpr Nanos kProposalTtl = 10'000 * kMillisecond;
 // After a prefix match misses a block, the engine is expected to store the block within this time.
 constexpr Nanos kSaveWithin = 60'000 * kMillisecond;
 // The sampling rate must have been stable for this long before it is raised again.
 constexpr Nanos kStableTime = 600'000 * kMillisecond;
 // Old lookups gradually count less towards the hit ratio. Their weight falls by a factor of e every
 // six hours.
-constexpr double kFadeNanos = 6 * 3600e9;
+constexpr double kDecayNanos = 6 * 3600e9;
 // A lookup is ignored if it has far more sampled keys than expected. This margin allows for random
 // variation.
-constexpr size_t kUnlikely = 24;
+constexpr size_t kOutlierMarginKeys = 24;
 // The sampling rate is adjusted to keep the number of sampled blocks in the store between kHeldMin
 // and kHeldMax.
 constexpr size_t kHeldMin = 256, kHeldMax = 2048, kSeenMax = 8 * kHeldMax;
 
 // Returns a key's id in the simulated caches. is_sampled() gives the same answer for the id as for
 // the key.
-uint64_t sample_name(const BlockKey& key, uint64_t seed) {
+uint64_t sample_id(const BlockKey& key, uint64_t seed) {
   constexpr uint64_t kHashBits = (uint64_t{1} << 40) - 1;
-  return (lot_of(key) & ~kHashBits) | (block_name(key, seed) & kHashBits);
+  return (sampling_hash(key) & ~kHashBits) | (block_fingerprint(key, seed) & kHashBits);
 }
 
 std::string name_of(PolicyKind kind) { return std::string(kPolicies[static_cast<size_t>(kind)]); }
@@ -42,14 +42,14 @@ void Curve::add(std::span<const BlockKey> keys, size_t hits, uint64_t seed, Nano
   const unsigned shift = shift_.load(std::memory_order_relaxed);
   wire::SampledMatch match{now, seed, keys.size(), keys.size() - hits, {}};
   for (const BlockKey& key : keys) {
-    if (!is_sampled(lot_of(key), shift)) [[likely]]
+    if (!is_sampled(sampling_hash(key), shift)) [[likely]]
       continue;
     if (match.keys.empty()) match.keys.reserve(2 * (keys.size() >> shift) + 1);
     match.keys.push_back(key);
   }
   // Ignore a request with far more sampled keys than the sampling rate predicts. Its keys are not
   // random hashes, and would skew the curve.
-  if (match.keys.size() > kUnlikely + 4 * (keys.size() >> shift)) return;
+  if (match.keys.size() > kOutlierMarginKeys + 4 * (keys.size() >> shift)) return;
   if (match.keys.empty()) {
     blocks_.fetch_add(match.blocks, std::memory_order_relaxed);
     missed_.fetch_add(match.missed, std::memory_order_relaxed);
@@ -81,7 +81,7 @@ void Curve::enqueue(wire::SampledMatch match) {
 
 wire::Samples Curve::take_samples(Nanos now) {
   const std::lock_guard lock(mutex_);
-  wire::Samples samples{static_cast<uint8_t>(wish_.load()), std::exchange(outbox_, {})};
+  wire::Samples samples{static_cast<uint8_t>(proposed_shift_.load()), std::exchange(outbox_, {})};
   num_in_outbox_ = 0;
   for (wire::SampledMatch& match : samples.matches) match.time -= now;
   return samples;
@@ -89,9 +89,9 @@ wire::Samples Curve::take_samples(Nanos now) {
 
 void Curve::hear(const wire::Samples& samples, Nanos now) {
   const std::lock_guard lock(mutex_);
-  wished_until_[std::min<unsigned>(samples.shift, kShiftMax)] = now + kWishTtl;
+  proposed_until_[std::min<unsigned>(samples.shift, kShiftMax)] = now + kProposalTtl;
   for (wire::SampledMatch match : samples.matches) {
-    match.time = now + std::clamp<Nanos>(match.time, -kWishTtl, 0);
+    match.time = now + std::clamp<Nanos>(match.time, -kProposalTtl, 0);
     if (!match.keys.empty()) enqueue(std::move(match));
   }
 }
@@ -161,7 +161,7 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   if (shadows_.empty() || policy != policy_) restart(size, policy, now);
   for (wire::SampledMatch& match : arrived) {
     for (const BlockKey& key : match.keys) {
-      if (seen_.insert_or_assign(sample_name(key, match.seed), Seen{key, match.seed, now}).second)
+      if (seen_.insert_or_assign(sample_id(key, match.seed), Seen{key, match.seed, now}).second)
         count_late(key, match);
     }
     waiting_.emplace(match.time, std::move(match));
@@ -196,7 +196,7 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
     shadows_.push_back(std::unique_ptr<Shadow>(new Shadow{PolicyCache(policy, kHeldMax)}));
   policy_ = policy;
   asked_ = really_missed_ = window_ = idle_ = 0;
-  began_ = faded_ = now;
+  began_ = decayed_at_ = now;
   put_bytes_before_ = size.put_bytes;
   evicted_before_ = eviction_records_.num_evicted();
 }
@@ -205,11 +205,11 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
 // Without this correction, short-lived blocks would never be counted.
 void Curve::count_late(const BlockKey& key, const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
-  if (counts_.empty() || counts_.back().time < match.time || !is_sampled(lot_of(key), shift))
+  if (counts_.empty() || counts_.back().time < match.time || !is_sampled(sampling_hash(key), shift))
     return;
   Nanos held_until = kNever;
   if (!holdings_.holds(key, match.seed)) {
-    const auto record = eviction_records_.find(block_name(key, match.seed));
+    const auto record = eviction_records_.find(block_fingerprint(key, match.seed));
     if (!record) return;
     held_until = record->when + EvictionRecords::kTick / 2;
   }
@@ -257,17 +257,18 @@ void Curve::measure(const Holdings::Size& size) {
 }
 
 void Curve::choose_shift(size_t held, bool overloaded, Nanos now) {
-  unsigned wish = wish_.load(), shift = shift_.load();
+  unsigned wish = proposed_shift_.load(), shift = shift_.load();
   if (held > kHeldMax || overloaded) {
     wish = std::min(kShiftMax, shift + std::max(1U, unsigned(std::bit_width(held / kHeldMax))));
-    raised_ = now;
-  } else if (held < kHeldMin && wish > 0 && now - std::max(raised_, began_) > kStableTime &&
+    shift_raised_at_ = now;
+  } else if (held < kHeldMin && wish > 0 &&
+             now - std::max(shift_raised_at_, began_) > kStableTime &&
              std::ldexp(capacity_, -static_cast<int>(shift)) < kHeldMin) {
     wish -= std::min(wish, 2U);
   }
-  wish_.store(wish);
+  proposed_shift_.store(wish);
   const std::lock_guard lock(mutex_);
-  for (shift = kShiftMax; shift > wish && wished_until_[shift] <= now;) --shift;
+  for (shift = kShiftMax; shift > wish && proposed_until_[shift] <= now;) --shift;
   shift_.store(shift);
 }
 
@@ -276,7 +277,7 @@ void Curve::replay(const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   std::vector<uint64_t> names;
   for (const BlockKey& key : match.keys) {
-    if (is_sampled(lot_of(key), shift)) names.push_back(sample_name(key, match.seed));
+    if (is_sampled(sampling_hash(key), shift)) names.push_back(sample_id(key, match.seed));
   }
   asked_ += static_cast<double>(match.blocks);
   really_missed_ += static_cast<double>(match.missed);
@@ -294,36 +295,38 @@ void Curve::replay(const wire::SampledMatch& match) {
 // Corrects the simulated hit ratios using the store's real hit ratio. The simulation tends to be
 // optimistic: it sees only sampled blocks, but losing any block cuts a real prefix short.
 Curve::Ratios Curve::calibrated(Ratios ratios) const {
-  constexpr size_t kToday = 2;
-  // kSlideMax limits how far the simulated hit ratios are corrected. A large correction could hide
-  // a serious error in the simulation. The unit is the distance between two points of the curve, so
-  // 0.3 is about a fifth of the capacity.
-  constexpr double kSlideMax = 0.3;
+  constexpr size_t kActualCapacityIndex = 2;
+  // kCorrectionMax limits how far the simulated hit ratios are corrected. A large correction could
+  // hide a serious error in the simulation. The unit is the distance between two points of the
+  // curve, so 0.3 is about a fifth of the capacity.
+  constexpr double kCorrectionMax = 0.3;
   const double real = 1 - really_missed_ / asked_;
-  const bool down = real < ratios[kToday];
+  const bool down = real < ratios[kActualCapacityIndex];
   Ratios next;
   for (size_t i = 0; i < ratios.size(); ++i) {
     const double smaller = i == 0 ? ratios[0] / 2 : ratios[i - 1];
     next[i] = down ? smaller : ratios[std::min(i + 1, ratios.size() - 1)];
   }
-  if (next[kToday] == ratios[kToday]) return ratios;
-  const double slide =
-      std::clamp((real - ratios[kToday]) / (next[kToday] - ratios[kToday]), 0.0, kSlideMax);
+  if (next[kActualCapacityIndex] == ratios[kActualCapacityIndex]) return ratios;
+  const double slide = std::clamp((real - ratios[kActualCapacityIndex]) /
+                                      (next[kActualCapacityIndex] - ratios[kActualCapacityIndex]),
+                                  0.0, kCorrectionMax);
   // Apply less correction if the hit ratio barely changes with cache size. In that case, a little
   // noise could cause a large correction.
-  const double trust = std::min(1.0, std::abs(next[kToday] - ratios[kToday]) / 0.05);
+  const double trust =
+      std::min(1.0, std::abs(next[kActualCapacityIndex] - ratios[kActualCapacityIndex]) / 0.05);
   for (size_t i = 0; i < ratios.size(); ++i) ratios[i] += trust * slide * (next[i] - ratios[i]);
   return ratios;
 }
 
 void Curve::publish(const Holdings::Size& size, Nanos now) {
-  const auto passed = static_cast<double>(now - std::exchange(faded_, now));
-  const double keep = std::exp(-passed / kFadeNanos);
-  window_ = window_ * keep + kFadeNanos * (1 - keep);
+  const auto passed = static_cast<double>(now - std::exchange(decayed_at_, now));
+  const double keep = std::exp(-passed / kDecayNanos);
+  window_ = window_ * keep + kDecayNanos * (1 - keep);
   // This function runs regularly while there is traffic, so a long gap between calls counts as idle
   // time.
   const auto gap_max = static_cast<double>(std::max(kDelay, timing.master.recent_period / 30));
-  idle_ = idle_ * keep + std::max(0.0, kFadeNanos * (1 - keep) - gap_max);
+  idle_ = idle_ * keep + std::max(0.0, kDecayNanos * (1 - keep) - gap_max);
   wire::LiveCurve curve{size.dram_bytes,
                         size.ssd_bytes,
                         name_of(policy_),

@@ -76,9 +76,9 @@ class Curve {
   const Holdings& holdings_;
   EvictionRecords& eviction_records_;
   const bool shared_;
-  // One key in 2^shift_ is sampled. wish_ is the shift that this master would prefer. All masters
-  // must sample the same keys, so they use the largest wish.
-  std::atomic<unsigned> shift_{0}, wish_{0};
+  // One key in 2^shift_ is sampled. proposed_shift_ is the shift that this master would prefer. All
+  // masters must sample the same keys, so they use the largest wish.
+  std::atomic<unsigned> shift_{0}, proposed_shift_{0};
   // A lookup counts towards the hit ratio even if none of its keys is sampled. Such a lookup is
   // added to these two counters.
   std::atomic<uint64_t> blocks_{0}, missed_{0};
@@ -87,9 +87,9 @@ class Curve {
   // mutex_ guards the fields below.
   std::vector<wire::SampledMatch> arrived_, outbox_;
   size_t num_waiting_ = 0, num_in_outbox_ = 0;  // These fields count keys, not lookups.
-  // Another master can ask this one to sample only 1 in 2^s keys. wished_until_[s] is the time at
+  // Another master can ask this one to sample only 1 in 2^s keys. proposed_until_[s] is the time at
   // which that request expires.
-  std::array<Nanos, kShiftMax + 1> wished_until_{};
+  std::array<Nanos, kShiftMax + 1> proposed_until_{};
   wire::LiveCurve published_;
   bool stopped_ = false;
   std::condition_variable wake_;
@@ -109,7 +109,7 @@ class Curve {
   // are the elapsed and idle time in nanoseconds. All four decay exponentially.
   double asked_ = 0, really_missed_ = 0, window_ = 0, idle_ = 0;
   bool full_ = false;
-  Nanos began_ = 0, faded_ = 0, raised_ = 0;
+  Nanos began_ = 0, decayed_at_ = 0, shift_raised_at_ = 0;
   uint64_t put_bytes_before_ = 0, evicted_before_ = 0;
 };
 

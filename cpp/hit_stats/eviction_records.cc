@@ -6,11 +6,11 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kEvictionRecordsMin = 1 << 16;
-constexpr unsigned kTagAt = 36, kCauseAt = 32;
+constexpr unsigned kTagShift = 36, kCauseShift = 32;
 
 // Returns the 28 bits of a block's hash that the table stores. They come from the high end of the
 // hash, because the low bits already select the bucket.
-uint64_t tag_of(uint64_t name) { return std::max<uint64_t>(1, name << 1 >> kTagAt); }
+uint64_t tag_of(uint64_t name) { return std::max<uint64_t>(1, name << 1 >> kTagShift); }
 auto& bucket_of(auto& buckets, uint64_t name) { return buckets[name >> 4 & (buckets.size() - 1)]; }
 
 }  // namespace
@@ -36,7 +36,7 @@ void EvictionRecords::add(EvictionRecord eviction_record, Nanos now) {
   const uint64_t tag = tag_of(name);
   Part& part = parts_[name % kParts];
   const std::lock_guard lock(part.mutex);
-  for (size_t table = 0; table < ((name & kLongBit) != 0 ? 2U : 1U); ++table) {
+  for (size_t table = 0; table < ((name & kLongHistoryBit) != 0 ? 2U : 1U); ++table) {
     try {
       grow(part.tables[table], table == 1);
     } catch (const std::bad_alloc&) {
@@ -47,23 +47,23 @@ void EvictionRecords::add(EvictionRecord eviction_record, Nanos now) {
     // The records in a bucket are sorted newest first.
     auto& words = bucket_of(part.tables[table], name).words;
     const auto old = std::find_if(words.begin(), words.end() - 1,
-                                  [&](uint64_t word) { return word >> kTagAt == tag; });
+                                  [&](uint64_t word) { return word >> kTagShift == tag; });
     const auto forgotten = static_cast<uint32_t>(*old);
-    if (*old >> kTagAt != tag && forgotten > horizons_[table].load(std::memory_order_relaxed))
+    if (*old >> kTagShift != tag && forgotten > horizons_[table].load(std::memory_order_relaxed))
       horizons_[table].store(forgotten, std::memory_order_relaxed);
     std::move_backward(words.begin(), old, old + 1);
-    words[0] = tag << kTagAt | uint64_t{static_cast<uint8_t>(cause)} << kCauseAt | tick;
+    words[0] = tag << kTagShift | uint64_t{static_cast<uint8_t>(cause)} << kCauseShift | tick;
   }
 }
 
 std::optional<EvictionRecords::Known> EvictionRecords::find(uint64_t name) const {
   const Part& part = parts_[name % kParts];
   const std::lock_guard lock(part.mutex);
-  for (size_t table = 0; table < ((name & kLongBit) != 0 ? 2U : 1U); ++table) {
+  for (size_t table = 0; table < ((name & kLongHistoryBit) != 0 ? 2U : 1U); ++table) {
     if (part.tables[table].empty()) continue;
     for (const uint64_t word : bucket_of(part.tables[table], name).words) {
-      if (word >> kTagAt == tag_of(name))
-        return Known{static_cast<Cause>(word >> kCauseAt & 15),
+      if (word >> kTagShift == tag_of(name))
+        return Known{static_cast<Cause>(word >> kCauseShift & 15),
                      time_of(static_cast<uint32_t>(word))};
     }
   }

@@ -13,7 +13,9 @@ constexpr size_t kListBytesMax = size_t{4} << 20;
 constexpr Nanos kMarksInPeriod = 10;
 constexpr Nanos kLately = 600'000 * kMillisecond;
 
-bool is_remembered_long(const BlockKey& key) { return is_sampled(lot_of(key), kLongShift); }
+bool is_remembered_long(const BlockKey& key) {
+  return is_sampled(sampling_hash(key), kLongHistoryShift);
+}
 
 wire::RecentHitStats counts_of(const HitStats::Space& space) {
   const uint64_t hits = space.dram_hits.load() + space.ssd_hits.load();
@@ -69,9 +71,9 @@ void HitStats::end_idle(const std::function<bool(const std::string&)>& has_block
   const std::lock_guard lock(mutex_);
   std::erase_if(spaces_, [&](const auto& row) {
     Space& space = *row.second;
-    const bool is_alive = row.second.use_count() > 1 || space.digest == wire::kEndedSpaces ||
-                          has_blocks(space.digest) ||
-                          spaces_.contains(wire::described_in(space.record));
+    const bool is_alive = row.second.use_count() > 1 ||
+                          space.digest == wire::kDeletedNamespacesId || has_blocks(space.digest) ||
+                          spaces_.contains(wire::described_namespace_id(space.record));
     space.idle_since = is_alive ? kNever : std::min(space.idle_since, now);
     if (is_alive || now - space.idle_since < idle_for) return false;
     add_to_ended(space);
@@ -85,8 +87,8 @@ void HitStats::add_to_ended(const Space& space) {
   const wire::MatchCount blocks = blocks_of(space);
   ended_blocks_.requested += blocks.requested;
   ended_blocks_.hits += blocks.hits;
-  std::shared_ptr<Space>& sum = spaces_[wire::kEndedSpaces];
-  if (sum == nullptr) sum = std::make_shared<Space>(wire::kEndedSpaces);
+  std::shared_ptr<Space>& sum = spaces_[wire::kDeletedNamespacesId];
+  if (sum == nullptr) sum = std::make_shared<Space>(wire::kDeletedNamespacesId);
   // Namespaces have different block sizes, so convert the counts to tokens before adding them up.
   const uint64_t tokens = std::max(1U, space.block_tokens.load());
   sum->dram_hits += space.dram_hits * tokens;
@@ -168,16 +170,16 @@ bool HitStats::add_client_counters(Space& space, const wire::ClientCounters& cli
 void HitStats::add_unnamed(const BlockKey& key, Cause cause, Nanos now) {
   any_unnamed_.store(true, std::memory_order_relaxed);
   if (cause == Cause::kNodeAway) lost_node_until_.store(now + kLately, std::memory_order_relaxed);
-  eviction_records_.add({block_name(key, 0), cause}, now);
+  eviction_records_.add({block_fingerprint(key, 0), cause}, now);
 }
 
 bool HitStats::lost_node_lately(Nanos now) const { return now < lost_node_until_.load(); }
 
 std::optional<EvictionRecords::Known> HitStats::find(const Space& space, const BlockKey& key,
                                                      bool named_only) const {
-  const auto named = eviction_records_.find(block_name(key, space.seed));
+  const auto named = eviction_records_.find(block_fingerprint(key, space.seed));
   if (named_only || !any_unnamed_.load(std::memory_order_relaxed)) return named;
-  const auto unnamed = eviction_records_.find(block_name(key, 0));
+  const auto unnamed = eviction_records_.find(block_fingerprint(key, 0));
   return unnamed && (!named || unnamed->when > named->when) ? unnamed : named;
 }
 
@@ -231,7 +233,8 @@ std::vector<wire::SpaceHitStats> HitStats::spaces(Nanos now, const std::string& 
   std::vector<std::pair<uint64_t, const Space*>> by_blocks;
   const std::lock_guard lock(mutex_);
   for (const auto& [digest, space] : spaces_) {
-    if (space->record == wire::kRecordOfTools || (!tenant.empty() && space->label.tenant != tenant))
+    if (space->record == wire::kAdminToolRecord ||
+        (!tenant.empty() && space->label.tenant != tenant))
       continue;
     by_blocks.emplace_back(counts_of(*space).matched, space.get());
   }
@@ -256,7 +259,8 @@ std::vector<wire::MatchCount> HitStats::match_counts() const {
   const std::lock_guard lock(mutex_);
   std::vector<wire::MatchCount> all;
   for (const auto& [digest, space] : spaces_) {
-    wire::MatchCount count = digest == wire::kEndedSpaces ? ended_blocks_ : blocks_of(*space);
+    wire::MatchCount count =
+        digest == wire::kDeletedNamespacesId ? ended_blocks_ : blocks_of(*space);
     if (count.requested > 0 && all.size() < wire::kMatchCountsMax) all.push_back(std::move(count));
   }
   return all;

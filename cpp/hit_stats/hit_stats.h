@@ -99,8 +99,8 @@ class HitStats {
   std::atomic<bool> any_unnamed_{false};
   std::atomic<Nanos> lost_node_until_{0};
   mutable std::mutex mutex_;
-  std::map<std::string, std::shared_ptr<Space>> spaces_;  // mutex_ guards this field.
-  wire::MatchCount ended_blocks_{wire::kEndedSpaces};     // mutex_ guards this field.
+  std::map<std::string, std::shared_ptr<Space>> spaces_;       // mutex_ guards this field.
+  wire::MatchCount ended_blocks_{wire::kDeletedNamespacesId};  // mutex_ guards this field.
 };
 
 }  // namespace kvstore

@@ -33,15 +33,15 @@ class Recorder {
   void add(std::span<const BlockKey> keys, const std::string& digest, uint64_t seed, Nanos now) {
     if (!any_.load(std::memory_order_relaxed)) return;
     wire::RecordedMatch match{now, digest, std::vector<uint64_t>(keys.size())};
-    for (size_t i = 0; i < keys.size(); ++i) match.names[i] = block_name(keys[i], seed);
+    for (size_t i = 0; i < keys.size(); ++i) match.names[i] = block_fingerprint(keys[i], seed);
     const std::lock_guard lock(mutex_);
     bool any = false;
     for (const auto& each : recordings_) {
       const auto recording = each.lock();
       if (recording == nullptr) continue;
       any = true;
-      const size_t names = recording->num_names + keys.size() + kNamesBeside;
-      if (names > wire::kRecordedNamesMax) {
+      const size_t names = recording->num_names + keys.size() + kMatchOverheadKeys;
+      if (names > wire::kTraceBlockIdsMax) {
         ++recording->recorded.lost;
         continue;
       }
@@ -61,7 +61,7 @@ class Recorder {
  private:
   static constexpr size_t kRecordingsMax = 4;
   // Each recorded lookup has a fixed memory overhead, which is counted as this many extra keys.
-  static constexpr size_t kNamesBeside = 6;
+  static constexpr size_t kMatchOverheadKeys = 6;
   std::atomic<bool> any_{false};
   std::mutex mutex_;
   std::vector<std::weak_ptr<Recording>> recordings_;  // mutex_ guards this field.

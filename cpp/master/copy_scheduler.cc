@@ -150,10 +150,10 @@ void CopyScheduler::tick(Nanos now) {
       eviction_age_min_ = std::min(eviction_age_min_, member->state.load.eviction_age);
   }
   std::vector<BlockKey> keys(std::min(kRecheckKeys, under_replicated_.size()));
-  auto next = under_replicated_.upper_bound(rechecked_.bytes);
+  auto next = under_replicated_.upper_bound(last_rechecked_key_.bytes);
   for (BlockKey& key : keys) {
     if (next == under_replicated_.end()) next = under_replicated_.begin();
-    rechecked_ = key = {next++->first};
+    last_rechecked_key_ = key = {next++->first};
   }
   recheck(keys);
 }
@@ -283,7 +283,7 @@ void CopyScheduler::take_accesses(Member& member, const wire::CopyDelta& delta,
       std::vector<wire::UsedBlock>& unsent = other->copies.used_elsewhere;
       // Do not tell the other replicas about a put, because they received it from the client. They
       // would mistake our message for a second use of the block.
-      if (other != &member && !delta.used[i].was_put && unsent.size() < wire::kUsesMax)
+      if (other != &member && !delta.used[i].was_put && unsent.size() < wire::kAccessedBlocksMax)
         unsent.push_back(delta.used[i]);
     }
     if (!repairs_at || all[i].count >= block.replicas) continue;

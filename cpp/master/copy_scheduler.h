@@ -126,7 +126,7 @@ class CopyScheduler {
   std::vector<Away> away_;
   std::map<std::array<uint8_t, kKeyBytes>, Counted> under_replicated_;
   // Each tick() checks some of the under-replicated blocks. This is the last key that it checked.
-  BlockKey rechecked_;
+  BlockKey last_rechecked_key_;
   Nanos eviction_age_min_ = kNever;
   uint64_t next_scan_ = 1;
 };

@@ -25,10 +25,10 @@ class DestinationChooser {
   template <class Fits>
   Member* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Nodes& holders,
                  Fits&& fits) {
-    if (keys_ == 0 || (!once_ && (keys_ >= kChunkKeys || bytes_ >= kOrderBytes))) draw_order(key);
+    if (keys_ == 0 || (!once_ && (keys_ >= kChunkKeys || bytes_ >= kOrderBytes))) rank_nodes(key);
     ++keys_;
     bytes_ += bytes;
-    if (age >= oldest_) return nullptr;
+    if (age >= eviction_age_max_) return nullptr;
     // Prefer a node whose host has no replica of this block. Break ties in favour of a node with
     // free space.
     Member* best = nullptr;
@@ -62,17 +62,18 @@ class DestinationChooser {
     return room - std::min(room, peer.orders.bytes_in);
   }
 
-  void draw_order(const BlockKey& key) {
+  void rank_nodes(const BlockKey& key) {
     Nodes peers;
     std::vector<Candidate> candidates;
     keys_ = bytes_ = 0;
-    oldest_ = 0;
+    eviction_age_max_ = 0;
     for (const auto& row : all_) {
       Member& peer = *row.second;
       if (!peer.is_destination() || peer.state.route == wire::Route::kOwnHost) continue;
       NodeLoad load = peer.state.load;
       load.free_bytes = room_of(peer);
-      oldest_ = std::max(oldest_, load.free_bytes > 0 ? kNever : age_kept(load));
+      eviction_age_max_ =
+          std::max(eviction_age_max_, load.free_bytes > 0 ? kNever : age_kept(load));
       peers.push_back(&peer);
       candidates.push_back(
           {peer.node.epoch + salt_, peer.node.capacity_bytes, peer.host, false, load});
@@ -86,7 +87,7 @@ class DestinationChooser {
   const uint64_t salt_;
   const bool once_;
   Nodes order_;
-  Nanos oldest_ = 0;
+  Nanos eviction_age_max_ = 0;
   size_t keys_ = 0;
   uint64_t bytes_ = 0;
 };

@@ -13,14 +13,14 @@ constexpr Nanos kUpkeepPause = 100 * kMillisecond;
 // it uses less than half.
 constexpr double kAtQuota = 13.0 / 16, kBelowQuota = 0.5;
 
-void count_coming(MemberHints& node) {
+void update_hinted_bytes(MemberHints& node) {
   node.coming_bytes.store((node.num_unsent + node.num_sent) * node.block_bytes);
 }
 
 void leave_plan(MemberHints& node) {
   node.capacity_bytes = node.num_unsent = node.num_sent = 0;
   node.unsent = {};
-  count_coming(node);
+  update_hinted_bytes(node);
 }
 
 // Queues a hint for the node: "keep this block" if `retain` is true, and otherwise "evict it
@@ -30,7 +30,7 @@ void send(MemberHints& node, const BlockKey& key, bool retain) {
   node.unsent.push_back({key, retain});
   if (retain) return;
   ++node.num_unsent;
-  count_coming(node);
+  update_hinted_bytes(node);
 }
 
 }  // namespace
@@ -84,7 +84,7 @@ Plan::Tenant EvictionPlanner::tenant_named(const std::string& name) {
 
 // Marks the tenants that have reached their quota. Such a tenant must evict its own blocks to make
 // room for new ones.
-void EvictionPlanner::follow_quotas() {
+void EvictionPlanner::mark_tenants_at_quota() {
   std::set<Plan::Tenant> at_quota;
   for (const wire::Quota& quota : tenancy_.quotas().value_or(std::vector<wire::Quota>{})) {
     const auto tenant = tenants_.find(quota.tenant);
@@ -100,7 +100,7 @@ void EvictionPlanner::follow_quotas() {
 
 // ---- reports -----------------------------------------------------------------------------------
 
-void EvictionPlanner::add_up_room(Nanos now) {
+void EvictionPlanner::update_capacity(Nanos now) {
   dram_bytes_ = ssd_bytes_ = 0;
   uint64_t blocks = 0;
   for (const auto& [number, member] : *members_) {
@@ -118,7 +118,7 @@ void EvictionPlanner::add_up_room(Nanos now) {
 
 void EvictionPlanner::step(MemberHints& node, std::span<const StripeDelta> deltas, Nanos now) {
   if (plan_ == nullptr) plan_ = std::make_unique<Plan>(*this, random_id().high);
-  add_up_room(now);
+  update_capacity(now);
   prompts_.feed(*plan_, kWorkPerExchange, [this](auto& name) { return tenant_named(name); });
   for (const StripeDelta& delta : deltas) {
     for (const BlockEvent& event : delta.events) {
@@ -127,7 +127,7 @@ void EvictionPlanner::step(MemberHints& node, std::span<const StripeDelta> delta
     }
   }
   if (now >= upkeep_at_) {
-    follow_quotas();
+    mark_tenants_at_quota();
     plan_->scrub();
     upkeep_at_ = now + kUpkeepPause;
   }
@@ -164,7 +164,7 @@ wire::EvictionPlan EvictionPlanner::exchange(const MemberTable& members, const w
   }
   if (report.planned_bytes == 0) return {};
   node.num_sent = std::exchange(node.num_unsent, 0);
-  count_coming(node);
+  update_hinted_bytes(node);
   wire::EvictionPlan reply = terms_of(*plan_, now);
   reply.hints = std::exchange(node.unsent, {});
   return reply;

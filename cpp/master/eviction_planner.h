@@ -38,8 +38,8 @@ class EvictionPlanner final : public Plan::Store {
   bool holds(const BlockKey& key) override;
   std::vector<bool> classify(std::span<const BlockKey> keys, bool retain) override;
   void step(MemberHints& node, std::span<const StripeDelta> deltas, Nanos now);
-  void add_up_room(Nanos now);
-  void follow_quotas();
+  void update_capacity(Nanos now);
+  void mark_tenants_at_quota();
   Plan::Tenant tenant_named(const std::string& name);
 
   const Index& index_;

@@ -13,7 +13,7 @@ constexpr uint32_t kAbsent = UINT32_MAX;
 // Hash tables have at least this capacity, to avoid frequent resizes while the index is small.
 constexpr uint32_t kCapacityMin = 128;
 // A lookup prefetches index entries this many keys ahead.
-constexpr size_t kAhead = 12;
+constexpr size_t kPrefetchDistance = 12;
 
 // sweep() releases the table's mutex after this many entries.
 constexpr uint32_t kSweepStep = 2048;
@@ -253,11 +253,12 @@ void Index::prefetch_replicas(uint64_t hashed, const BlockKey& key) const {
 // returns false.
 template <class KeyOf, class Use>
 void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
-  std::array<uint64_t, 2 * kAhead> hashes;
+  std::array<uint64_t, 2 * kPrefetchDistance> hashes;
   for (size_t i = 0; i < count + hashes.size(); ++i) {
     if (i >= hashes.size() && !use(i - hashes.size(), hashes[i % hashes.size()])) return;
-    if (i >= kAhead && i - kAhead < count) prefetch_entry(hashes[(i - kAhead) % hashes.size()]);
-    if (const size_t soon = i - kAhead * 3 / 2;
+    if (i >= kPrefetchDistance && i - kPrefetchDistance < count)
+      prefetch_entry(hashes[(i - kPrefetchDistance) % hashes.size()]);
+    if (const size_t soon = i - kPrefetchDistance * 3 / 2;
         soon < count && shard_of(key_of(soon)).world_size > 2)
       prefetch_replicas(hashes[soon % hashes.size()], key_of(soon));
     if (i >= count) continue;

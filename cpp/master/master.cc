@@ -102,7 +102,8 @@ std::vector<MemberStatus> Master::members(Nanos now) const {
   const auto lock = members_.lock();
   all.reserve(members_.table().size());
   for (const auto& [number, member] : members_.table()) {
-    const bool slow = now < member->slow_until || other_masters.find_slow(member->node.epoch, now);
+    const bool slow =
+        now < member->slow_until || other_masters.considers_slow(member->node.epoch, now);
     all.push_back({member->node, member->state, member->reported_at, slow,
                    now < member->restarts_until, member->revocations_seen, member->record.is_absent,
                    registry.can_be_owed(*member), member->release, member->disks_full});

@@ -327,7 +327,7 @@ void MemberRecords::tidy() {
     }
   }
   std::ranges::sort(away);
-  for (size_t i = 0; i + kAwayMax < away.size(); ++i) needless.push_back(away[i].second);
+  for (size_t i = 0; i + kExpiredRecordsMax < away.size(); ++i) needless.push_back(away[i].second);
   for (const uint64_t epoch : needless) erase(epoch);
   drop_members([&](const Deferral&, uint64_t epoch) { return find(epoch) == nullptr; });
 }
@@ -388,7 +388,7 @@ MemberRecords::Writes MemberRecords::take_writes() {
 std::vector<std::string> MemberRecords::on_read(uint64_t ticket, const Stored& stored,
                                                 bool rewound) {
   if (std::erase_if(unstored_, [&](const auto& each) { return each.second <= ticket; }) > 0 ||
-      !first_read_)
+      !records_at_first_read_)
     ++changes_;
   std::vector<std::string> differing, damaged;
   for (const auto& [key, value] : values_) {
@@ -403,7 +403,7 @@ std::vector<std::string> MemberRecords::on_read(uint64_t ticket, const Stored& s
     if (unstored_.contains(key) || values_.contains(key)) continue;
     if (!take(key, value)) damaged.push_back(key);
     for (const std::string_view prefix : {kRecordPrefix, kAbsentPrefix}) {
-      if (const auto epoch = name_in(key, prefix); epoch && rewound && first_read_)
+      if (const auto epoch = name_in(key, prefix); epoch && rewound && records_at_first_read_)
         revived.push_back(*epoch);
     }
   }
@@ -413,7 +413,7 @@ std::vector<std::string> MemberRecords::on_read(uint64_t ticket, const Stored& s
     write(key_of(kAbsentPrefix, epoch), std::nullopt);
     if (!unstored_.contains(key_of(kRecordPrefix, epoch))) forget(epoch);
   }
-  if (!first_read_) first_read_ = records_.size();
+  if (!records_at_first_read_) records_at_first_read_ = records_.size();
   read_ticket_ = std::max(read_ticket_, ticket);
   error_.clear();
   return damaged;

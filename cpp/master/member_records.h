@@ -16,8 +16,9 @@
 // The master remembers which keys were removed while a node was offline, up to a limit. Beyond that
 // limit, the returning node must drop whole namespaces, or even all its blocks.
 //
-// The master keeps at most kAwayMax records of expired nodes. If a node returns after its record
-// was erased, it must empty its disks, because they may hold blocks that clients have removed.
+// The master keeps at most kExpiredRecordsMax records of expired nodes. If a node returns after its
+// record was erased, it must empty its disks, because they may hold blocks that clients have
+// removed.
 //
 // Each disk stores the cluster's id(), so the master can tell a returning disk from a new one.
 //
@@ -49,7 +50,7 @@ class MemberRecords {
  public:
   // The master remembers at most this many nodes that have timed out of the cluster. It forgets the
   // oldest first.
-  static constexpr size_t kAwayMax = 256;
+  static constexpr size_t kExpiredRecordsMax = 256;
   // The master remembers at most this many removed keys for each offline node. The second value
   // applies once the node has timed out of the cluster.
   static constexpr size_t kMissedKeysMax = 131072, kExpiredMemberKeysMax = 16384;
@@ -130,9 +131,9 @@ class MemberRecords {
   // Enables persistence. Without this call, the records are kept only in memory.
   void await_store() { is_durable_ = true; }
   bool is_durable() const { return is_durable_; }
-  bool is_known() const { return !is_durable_ || first_read_; }
+  bool is_known() const { return !is_durable_ || records_at_first_read_; }
   // Returns true if the first read of the state store found any members.
-  bool was_found() const { return first_read_.value_or(0) > 0; }
+  bool was_found() const { return records_at_first_read_.value_or(0) > 0; }
   bool has_read(uint64_t ticket) const { return read_ticket_ >= ticket; }
   // Returns why the last sync with the state store failed, or an empty string.
   const std::string& error() const { return error_; }
@@ -191,8 +192,8 @@ class MemberRecords {
   std::map<std::string, uint64_t> unstored_;
   uint64_t changes_ = 0, ticket_ = 0, taken_ticket_ = 0, read_ticket_ = 0;
   bool is_durable_ = false;
-  // `first_read_` is the number of nodes found in the first read of the state store.
-  std::optional<size_t> first_read_;
+  // `records_at_first_read_` is the number of nodes found in the first read of the state store.
+  std::optional<size_t> records_at_first_read_;
   std::string error_;
   Event wanted_;
 };

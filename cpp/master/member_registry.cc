@@ -38,7 +38,7 @@ Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* re
         record != nullptr && record->state == MemberRecords::State::kForgotten) {
       member_records_.activate(*record);
       returning_.insert(epoch);
-      add_silent(*member_records_.find(epoch), now);
+      add_unresponsive(*member_records_.find(epoch), now);
       publish();
     }
     if (returning_.contains(epoch) && !member_records_.is_stored(epoch)) return nullptr;
@@ -119,7 +119,7 @@ void MemberRegistry::store_positions(const Member& member) {
 // After a long time offline, a node may hold blocks that clients have removed, and the master no
 // longer knows which. This function returns what the node must drop to be safe: kEverything,
 // kDisks, or null for nothing.
-const char* MemberRegistry::lost_removals(const wire::Join& join) const {
+const char* MemberRegistry::what_to_drop_on_join(const wire::Join& join) const {
   if (member_records_.id() == 0 || member_records_.find(join.self.epoch) != nullptr) return nullptr;
   if (join.membership_id == member_records_.id() && !member_records_.has_storage(join.storage))
     return wire::Missed::kEverything;
@@ -138,7 +138,7 @@ const char* MemberRegistry::lost_removals(const wire::Join& join) const {
 // A node may be upgraded to wire version 5 while its disks are missing. Those disks keep the old
 // format, so the master cannot check them for stale blocks. This function keeps a record of the
 // disks, so that they are wiped if they come back.
-void MemberRegistry::keep_older_disks(const Member& member) {
+void MemberRegistry::mark_legacy_disks_stale(const Member& member) {
   const std::vector<uint64_t>& own = member.record.storage;
   for (const auto& [epoch, record] : std::map(member_records_.records())) {
     if (record.node.version >= 5 || record.state == MemberRecords::State::kReplaced ||
@@ -190,9 +190,10 @@ void MemberRegistry::unlist(Member& member) {
 void MemberRegistry::register_member(Member& member, const wire::Join* join) {
   const MemberRecords::Record* const known = member_records_.find(member.node.epoch);
   if (!uses_grpc(member) && member_records_.is_known()) {
-    if (const char* const lost = join == nullptr ? nullptr : lost_removals(*join))
+    if (const char* const lost = join == nullptr ? nullptr : what_to_drop_on_join(*join))
       member_records_.defer_all(member.node.epoch, lost);
-    if (join != nullptr && join->self.version >= 5 && join->disks.empty()) keep_older_disks(member);
+    if (join != nullptr && join->self.version >= 5 && join->disks.empty())
+      mark_legacy_disks_stale(member);
     // Two masters may know one node by different addresses, and could keep overwriting each other's
     // value. To avoid that, update the stored address only when the node rejoins or changes.
     MemberRecords::Record record{member.node, member.state.route, member.record.storage};
@@ -212,7 +213,7 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
     if (std::ranges::find_first_of(storage, member.record.storage) != storage.end()) {
       members_.remove(number);
     } else if (share_address(other->node, member.node)) {
-      give_up_address(*other, member);
+      retire_replaced_member(*other, member);
       members_.remove(number);
     }
   }
@@ -220,7 +221,7 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
 }
 
 // Retires an old node (`before`) whose address now belongs to a new node (`member`).
-void MemberRegistry::give_up_address(const Member& before, const Member& member) {
+void MemberRegistry::retire_replaced_member(const Member& before, const Member& member) {
   const std::vector<uint64_t>& storage = before.record.storage;
   if (storage.empty()) return member_records_.erase(before.node.epoch);
   // Mark the old node's record as inactive, but do not erase it. The node may come back with its
@@ -251,7 +252,7 @@ void MemberRegistry::on_report(Member& member, const wire::Report& report, wire:
   const auto changes = [&] { return member_records_.changes() + members_.changes(); };
   if (record.has_changed || record.changes_seen != changes()) {
     register_member(member, nullptr);
-    if (member.node.version == 4) spell_out(member, report);
+    if (member.node.version == 4) split_drop_all_by_namespace(member, report);
     reply->missed = take_missed(member);
     record.is_stored = member_records_.is_stored(member.node.epoch);
     record.changes_seen = changes();
@@ -264,7 +265,7 @@ void MemberRegistry::on_report(Member& member, const wire::Report& report, wire:
 
 // Replaces the instruction "drop all blocks" with one instruction per namespace. Nodes of wire
 // version 4 understand only the per-namespace form.
-void MemberRegistry::spell_out(const Member& member, const wire::Report& report) {
+void MemberRegistry::split_drop_all_by_namespace(const Member& member, const wire::Report& report) {
   std::vector<uint64_t> names;
   for (const wire::Missed* const missed : member_records_.missed_by(member.node.epoch)) {
     if (missed->digest.size() != kKeyBytes) names.push_back(missed->name);
@@ -308,7 +309,7 @@ void MemberRegistry::leave(const Member& member) {
   publish();
 }
 
-void MemberRegistry::add_silent(const MemberRecords::Record& record, Nanos now) {
+void MemberRegistry::add_unresponsive(const MemberRecords::Record& record, Nanos now) {
   if (const Member* const row = members_.with_epoch(record.node.epoch)) {
     if (!row->record.is_absent || record.state != MemberRecords::State::kActive) return;
     members_.remove(row->node.number);
@@ -407,7 +408,7 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
   }
   for (const auto& [epoch, record] : member_records_.records()) {
     const bool is_absent = member_records_.is_absent(epoch);
-    if (record.state == MemberRecords::State::kActive || is_absent) add_silent(record, now);
+    if (record.state == MemberRecords::State::kActive || is_absent) add_unresponsive(record, now);
     Member* const member = is_absent ? members_.with_epoch(epoch) : nullptr;
     if (member != nullptr && !is_running(*member)) unlist(*member);
   }

@@ -70,16 +70,16 @@ class MemberRegistry {
  private:
   bool may_have_copied_disk(const wire::Join& join, Nanos now, wire::Joined* reply);
   std::vector<uint64_t> outdated(std::span<const DiskHistory> disks, bool is_member) const;
-  const char* lost_removals(const wire::Join& join) const;
+  const char* what_to_drop_on_join(const wire::Join& join) const;
   void store_positions(const Member& member);
   void register_member(Member& member, const wire::Join* join);
-  void give_up_address(const Member& before, const Member& member);
-  void keep_older_disks(const Member& member);
+  void retire_replaced_member(const Member& before, const Member& member);
+  void mark_legacy_disks_stale(const Member& member);
   void erase_revived(const std::map<uint64_t, MemberRecords::Record>& known);
-  void spell_out(const Member& member, const wire::Report& report);
+  void split_drop_all_by_namespace(const Member& member, const wire::Report& report);
   void unlist(Member& member);
   std::vector<wire::Missed> take_missed(Member& member);
-  void add_silent(const MemberRecords::Record& record, Nanos now);
+  void add_unresponsive(const MemberRecords::Record& record, Nanos now);
   void publish();
 
   Members& members_;

@@ -66,7 +66,8 @@ void Namespaces::forget(const Member& member) {
     const auto had = space.nodes.extract(member.node.number);
     if (!had || had.mapped() < space.version || !may_have_blocks(member, digest)) continue;
     space.gone.push_back(member.node.epoch);
-    if (space.gone.size() > 4 * MemberRecords::kAwayMax) space.gone.erase(space.gone.begin());
+    if (space.gone.size() > 4 * MemberRecords::kExpiredRecordsMax)
+      space.gone.erase(space.gone.begin());
   }
 }
 

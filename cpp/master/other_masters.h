@@ -46,8 +46,8 @@ class OtherMasters {
     master.period = matches.period;
     // Several nodes may forward the same statistics. Prefer nodes of wire version 5 or later,
     // because older nodes leave out some fields.
-    if (version >= 5) master.whole_until = now + timing.master.shared_counts_ttl;
-    if (version >= 5 || now >= master.whole_until) {
+    if (version >= 5) master.ignore_old_relays_until = now + timing.master.shared_counts_ttl;
+    if (version >= 5 || now >= master.ignore_old_relays_until) {
       master.complaints = matches.complaints;
       if (total(matches.hit_stats) >= total(master.hit_stats)) master.hit_stats = matches.hit_stats;
     }
@@ -92,7 +92,7 @@ class OtherMasters {
     return all;
   }
 
-  bool find_slow(uint64_t epoch, Nanos now) const {
+  bool considers_slow(uint64_t epoch, Nanos now) const {
     const std::lock_guard lock(mutex_);
     return std::ranges::any_of(masters_, [&](const auto& each) {
       return now - each.second.heard <= timing.master.shared_counts_ttl &&
@@ -109,7 +109,7 @@ class OtherMasters {
 
  private:
   struct Master {
-    Nanos heard = 0, period = 0, whole_until = 0;
+    Nanos heard = 0, period = 0, ignore_old_relays_until = 0;
     wire::Complaints complaints;
     // `requested` is the total number of blocks that the master's clients have looked up.
     uint64_t requested = 0;

@@ -28,9 +28,10 @@ struct ShardReplica {
 class ShardList {
  public:
   ShardList() = default;
-  ShardList(ShardList&& other) noexcept : own_(std::exchange(other.own_, {})) {}
+  ShardList(ShardList&& other) noexcept
+      : inline_replicas_(std::exchange(other.inline_replicas_, {})) {}
   ShardList& operator=(ShardList&& other) noexcept {
-    std::swap(own_, other.own_);
+    std::swap(inline_replicas_, other.inline_replicas_);
     return *this;
   }
   ~ShardList() {
@@ -39,9 +40,9 @@ class ShardList {
 
   std::span<ShardReplica> all() {
     if (has_heap()) return {heap().replicas, heap().size};
-    const auto free =
-        std::ranges::find(own_, ShardReplica::kNoIncarnation, &ShardReplica::incarnation);
-    return {own_.begin(), free};
+    const auto free = std::ranges::find(inline_replicas_, ShardReplica::kNoIncarnation,
+                                        &ShardReplica::incarnation);
+    return {inline_replicas_.begin(), free};
   }
   std::span<const ShardReplica> all() const { return const_cast<ShardList*>(this)->all(); }
   size_t heap_bytes() const { return has_heap() ? heap().capacity * sizeof(ShardReplica) : 0; }
@@ -49,8 +50,8 @@ class ShardList {
   // Appends a replica. A list with 65,535 replicas ignores any more, as it has enough for a hit.
   void add(ShardReplica replica) {
     const std::span<ShardReplica> before = all();
-    if (!has_heap() && before.size() < own_.size()) {
-      own_[before.size()] = replica;
+    if (!has_heap() && before.size() < inline_replicas_.size()) {
+      inline_replicas_[before.size()] = replica;
       return;
     }
     if (before.size() == UINT16_MAX) return;
@@ -63,7 +64,7 @@ class ShardList {
       delete[] std::exchange(grown.replicas, replicas);
     }
     grown.replicas[grown.size++] = replica;
-    own_ = std::bit_cast<Own>(grown);
+    inline_replicas_ = std::bit_cast<Own>(grown);
   }
   void erase_if(auto&& goes) {
     const auto gone = std::ranges::remove_if(all(), goes);
@@ -71,11 +72,11 @@ class ShardList {
     if (!has_heap()) return;
     Heap shrunk = heap();
     shrunk.size = static_cast<uint16_t>(shrunk.size - gone.size());
-    own_ = std::bit_cast<Own>(shrunk);
+    inline_replicas_ = std::bit_cast<Own>(shrunk);
   }
 
  private:
-  // This value in own_[1].incarnation means that the replicas are stored on the heap.
+  // This value in inline_replicas_[1].incarnation means that the replicas are stored on the heap.
   static constexpr uint32_t kOnHeap = UINT32_MAX - 1;
   struct Heap {
     ShardReplica* replicas;
@@ -83,10 +84,10 @@ class ShardList {
     uint16_t size, capacity;
   };
   using Own = std::array<ShardReplica, 2>;
-  bool has_heap() const { return own_[1].incarnation == kOnHeap; }
-  Heap heap() const { return std::bit_cast<Heap>(own_); }
+  bool has_heap() const { return inline_replicas_[1].incarnation == kOnHeap; }
+  Heap heap() const { return std::bit_cast<Heap>(inline_replicas_); }
 
-  Own own_{};
+  Own inline_replicas_{};
 };
 
 }  // namespace kvstore

@@ -118,7 +118,8 @@ class Membership::MasterLink {
 Membership::Membership(Options options, AgentOptions agent)
     : options_(std::move(options)), agent_(std::move(agent), [this] { wake(); }, monotonic_now()) {
   try {
-    for (const auto work : {&Membership::pull, &Membership::do_chores, &Membership::follow_names})
+    for (const auto work :
+         {&Membership::pull, &Membership::do_chores, &Membership::resolve_masters_loop})
       threads_.emplace_back(work, this);
   } catch (const std::system_error&) {
     stop_threads();
@@ -192,10 +193,10 @@ wire::DrainProgress Membership::drain(Nanos deadline) {
   }
 }
 
-void Membership::follow_names() {
+void Membership::resolve_masters_loop() {
   for (bool first = true; !ending_.load(); first = false) {
     bool resolved = false;
-    auto masters = each_master(
+    auto masters = resolve_masters(
         options_.masters, {monotonic_now() + timing.member.master_lookup, &ending_}, &resolved);
     try {
       // If DNS resolution fails, keep the current connections.

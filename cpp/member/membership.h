@@ -39,7 +39,7 @@ class Membership {
 
  private:
   class MasterLink;
-  void follow_names();
+  void resolve_masters_loop();
   void report_to(std::vector<Address> masters);
   void pull();
   void do_chores();
@@ -51,7 +51,8 @@ class Membership {
   const Options options_;
   Agent agent_;
   std::atomic<bool> ending_{false};
-  // links_ needs no lock. Between startup and shutdown, only the follow_names() thread uses it.
+  // links_ needs no lock. Between startup and shutdown, only the resolve_masters_loop() thread uses
+  // it.
   std::array<std::unique_ptr<MasterLink>, kMastersMax> links_;
   bool warned_too_many_ = false;
   std::mutex mutex_;

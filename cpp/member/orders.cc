@@ -34,7 +34,7 @@ void Orders::unfollow(size_t master) {
 void Orders::follow(std::optional<size_t> leader, uint64_t term) {
   leader_ = leader;
   term_ = term;
-  ++num_leaders_;
+  ++num_leader_changes_;
   pulls_.forget();
   instructions_ = {};
   scan_ = {};
@@ -114,14 +114,14 @@ wire::CopyDelta Orders::delta(size_t master, Nanos now) {
 
 void Orders::list_blocks(Nanos now) {
   std::unique_lock lock(mutex_);
-  const uint64_t number = instructions_.scan, leader = num_leaders_;
+  const uint64_t number = instructions_.scan, leader = num_leader_changes_;
   if (number == scan_.number()) return;
   const auto scope =
       instructions_.scans_all ? Replicas::Scope::kAll : node_.replication().drain().scope;
   lock.unlock();
   ReplicaScan scan(number, node_.blocks().replicas.candidates(scope, now), now);
   lock.lock();
-  if (leader == num_leaders_ && number == instructions_.scan) std::swap(scan_, scan);
+  if (leader == num_leader_changes_ && number == instructions_.scan) std::swap(scan_, scan);
   node_.report_rounds().wake();
 }
 

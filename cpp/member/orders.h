@@ -69,9 +69,10 @@ class Orders {
   std::array<uint64_t, kMastersMax> terms_{};
   std::optional<size_t> leader_;
   uint64_t term_ = 0, refused_term_ = 0;
-  // num_leaders_ counts leader changes, so that list_blocks() can discard work that it did for a
-  // former leader. Comparing request ids is not enough, because two leaders may use the same id.
-  uint64_t num_leaders_ = 0;
+  // num_leader_changes_ counts leader changes, so that list_blocks() can discard work that it did
+  // for a former leader. Comparing request ids is not enough, because two leaders may use the same
+  // id.
+  uint64_t num_leader_changes_ = 0;
   Nanos replied_at_ = 0;  // replied_at_ is the time of the leader's last reply.
   // instructions_ holds the leader's latest instructions, except for the copy orders.
   wire::CopyInstructions instructions_;

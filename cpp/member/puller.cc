@@ -160,7 +160,7 @@ void Puller::run(Pulls::Pull pull) {
       link != nullptr &&
       link->ask(wire::Pull{pull.order.keys, pull.bytes_max, true, path.has_value()}, &pulled,
                 {pull.asked_at + timing.copies.pull, &ending_}) == Io::kDone &&
-      Pulls::is_sound(pull, pulled, link->payload_bytes()) &&
+      Pulls::is_valid_reply(pull, pulled, link->payload_bytes()) &&
       (pulled.extents.empty() || (path && link->payload_bytes() == 0));
   const RoomChange change(agent_.node);
   const bool whole = answered && receive(*source, path, pulled, pull);

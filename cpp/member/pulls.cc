@@ -74,13 +74,13 @@ std::optional<Pulls::Pull> Pulls::next(Nanos now) {
     pull.room_bytes = pull.order.reason == wire::CopyReason::kHot ? hot_room_bytes() : UINT64_MAX;
     pull.asked_at = now;
     pull.generation = generation_;
-    pull.lost_blocks = false;
+    pull.needs_retry = false;
     return pull;
   }
   return std::nullopt;
 }
 
-bool Pulls::is_sound(const Pull& pull, const wire::Pulled& pulled, uint64_t payload_bytes) {
+bool Pulls::is_valid_reply(const Pull& pull, const wire::Pulled& pulled, uint64_t payload_bytes) {
   if (pulled.keys == 0 || pulled.keys > pull.order.keys.size()) return false;
   auto next = pull.order.keys.begin();
   const auto end = next + pulled.keys;
@@ -115,7 +115,7 @@ Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos n
   // have just started moving blocks to SSD.
   if (!later && !room_comes()) return {};
   if (now <= pull.asked_at + timing.copies.pull_room) return {std::nullopt, true};
-  pull.lost_blocks = true;
+  pull.needs_retry = true;
   return {};
 }
 
@@ -124,14 +124,14 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   Replicas& replicas = node_.blocks().replicas;
   if (!intact || now - pull.asked_at > timing.copies.copy_ttl) {
     replicas.abort(slot);
-    pull.lost_blocks = true;
+    pull.needs_retry = true;
     return;
   }
   const bool hot = pull.order.reason == wire::CopyReason::kHot;
   const Status status = replicas.commit(block, slot, hot, pull.asked_at);
   // kMiss means that the copy was refused because of a recent remove request. Ask the master to
   // retry later. A drain cannot wait, so it skips the block.
-  pull.lost_blocks |= status == Status::kMiss && pull.order.reason != wire::CopyReason::kDrain;
+  pull.needs_retry |= status == Status::kMiss && pull.order.reason != wire::CopyReason::kDrain;
   if (status != Status::kOk) return;
   ++pull.done.copied;
   pull.done.arrived.push_back(block.key);
@@ -150,7 +150,7 @@ void Pulls::end(Pull pull, End end, const wire::Pulled& pulled, Nanos now) {
   if (pull.generation != generation_) return;
   if (end == End::kWhole) {
     pull.failovers = 0;
-    pull.done.failed = pull.done.failed || pull.lost_blocks;
+    pull.done.failed = pull.done.failed || pull.needs_retry;
     pull.order.keys.erase(pull.order.keys.begin(), pull.order.keys.begin() + pulled.keys);
     const Nanos of_source = std::clamp<Nanos>(pulled.pause, 0, timing.copies.pull_pause_max);
     paused_until_ = std::max(now + node_.replication().pace(bytes, now), pull.asked_at + of_source);

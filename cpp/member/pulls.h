@@ -41,14 +41,14 @@ class Pulls {
     std::string address{};  // `address` is the source node's address for this request.
     uint64_t bytes_max = 0, room_bytes = 0;
     Nanos asked_at = 0;
-    // lost_blocks is true if some blocks could not be copied, and the master should retry them.
-    bool lost_blocks = false;
+    // needs_retry is true if some blocks could not be copied, and the master should retry them.
+    bool needs_retry = false;
     bool has_other_paths() const { return order.paths.size() > 1; }
   };
   // Returns the earliest start time of the next pull, or kNever if the queue is empty.
   Nanos due() const;
   std::optional<Pull> next(Nanos now);
-  static bool is_sound(const Pull& pull, const wire::Pulled& pulled, uint64_t payload_bytes);
+  static bool is_valid_reply(const Pull& pull, const wire::Pulled& pulled, uint64_t payload_bytes);
   struct Slot {
     std::optional<Pool::Taken> taken;  // `taken` is empty if there is no room for the block.
     bool later = false;  // If set, space will soon be free, and the caller should retry.

@@ -8,7 +8,7 @@
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kBurstShare = 64;
+constexpr uint64_t kBurstPoolDivisor = 64;
 // This limit keeps each report small. A large report would keep a master thread busy, and prefix
 // matches would have to wait.
 constexpr size_t kKeysInMessage = 16384;
@@ -149,7 +149,7 @@ std::optional<wire::Report> Reporter::next_report(Nanos now) {
   connection_.unsent.pop_front();
   describe(&report, now);
   report.disks_full = agent_.options.disks_full->load();
-  if (takes_plans() && !node_.replication().draining()) {
+  if (accepts_eviction_plans() && !node_.replication().draining()) {
     report.planned_bytes = node_.segment().bytes();
     report.block_bytes = node_.blocks().mean_block_bytes();
   }
@@ -159,7 +159,7 @@ std::optional<wire::Report> Reporter::next_report(Nanos now) {
 
 // Returns whether this master may tell the node which blocks to evict. Masters before wire version
 // 4 consider only DRAM, so a node with an SSD does not ask for their advice.
-bool Reporter::takes_plans() const {
+bool Reporter::accepts_eviction_plans() const {
   return node_.blocks().planned.on() && (node_.tier() == nullptr || connection_.version >= 4);
 }
 
@@ -252,7 +252,7 @@ void Reporter::describe(wire::Report* report, Nanos now) const {
                    tier_.capacity_bytes,
                    tier_.devices_off + static_cast<uint32_t>(node_.dead_disks().size())};
   const PlannedOrder& planned = node_.blocks().planned;
-  const bool by_lru = planned.on() && !takes_plans();
+  const bool by_lru = planned.on() && !accepts_eviction_plans();
   report->policy = static_cast<uint8_t>(by_lru ? PolicyKind::kLru : node_.policy());
   report->follows_plan = planned.is_followed(now);
   report->gain_ppm = planned.gain_ppm();
@@ -303,7 +303,7 @@ bool Reporter::usage_is_urgent() {
   const uint64_t committed =
       node_.blocks().table.counters().committed_bytes.load() - committed_reported_;
   return std::exchange(usage_requests_, wanted) != wanted ||
-         committed >= node_.segment().bytes() / kBurstShare;
+         committed >= node_.segment().bytes() / kBurstPoolDivisor;
 }
 
 void Reporter::add_usage(wire::Report* report, Nanos now) {

@@ -67,7 +67,7 @@ class Reporter {
     // this list until the node acknowledges them.
     std::vector<uint64_t> unacknowledged;
   };
-  bool takes_plans() const;
+  bool accepts_eviction_plans() const;
   void begin_round(Nanos now);
   std::vector<uint64_t> take_durable_removals();
   bool is_report_due(Nanos now) const;

@@ -40,7 +40,8 @@ bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
 
 void Restoration::apply(const wire::Missed& missed, Nanos now) {
   Blocks& blocks = node_.blocks();
-  if (missed.digest.size() != kKeyBytes) return begin_empty(missed.digest != wire::Missed::kDisks);
+  if (missed.digest.size() != kKeyBytes)
+    return drop_stale_blocks(missed.digest != wire::Missed::kDisks);
   const Namespace* const space = blocks.namespaces.find(missed.digest);
   if (space == nullptr) return;
   const RoomChange change(node_);
@@ -67,7 +68,7 @@ void Restoration::apply(const wire::Missed& missed, Nanos now) {
   node_.room_freed();
 }
 
-void Restoration::begin_empty(bool with_memory) {
+void Restoration::drop_stale_blocks(bool with_memory) {
   const RoomChange change(node_);
   Blocks& blocks = node_.blocks();
   size_t dropped = blocks.tier_index.erase_all();

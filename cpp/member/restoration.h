@@ -53,7 +53,7 @@ class Restoration {
 
  private:
   void apply(const wire::Missed& missed, Nanos now);
-  void begin_empty(bool with_memory);
+  void drop_stale_blocks(bool with_memory);
 
   Node& node_;
   const LogEvent log_;

@@ -228,8 +228,8 @@ struct Lattice {
   // `nested` holds the array's ordinary dimensions, in which each row ends before the next row
   // begins. The smallest stride comes first.
   Dims nested;
-  // Together, the dimensions in `nested` span `nested_reach` bytes, including gaps.
-  uint64_t nested_reach = 0;
+  // Together, the dimensions in `nested` span `nested_span_bytes` bytes, including gaps.
+  uint64_t nested_span_bytes = 0;
   // `loose` holds the array's irregular dimensions, in which a row begins before the previous row
   // ends. The overlap check must handle such rows one by one.
   Dims loose;
@@ -240,7 +240,7 @@ struct Lattice {
 Lattice make_lattice(const StridedRun& run, Arena* arena) {
   Lattice lattice(arena);
   lattice.piece_bytes = run.piece_bytes;
-  lattice.nested_reach = run.piece_bytes;
+  lattice.nested_span_bytes = run.piece_bytes;
   Dims dims(run.dims.begin(), run.dims.end(), arena);
   for (auto& dim : dims) {
     if (dim.stride < 0) lattice.shift += (dim.count - 1) * static_cast<uint64_t>(-dim.stride);
@@ -260,7 +260,7 @@ Lattice make_lattice(const StridedRun& run, Arena* arena) {
     } else if (steps > 0 && steps <= inner->count) {
       lattice.repeats |= steps < inner->count;
       inner->count += (dim.count - 1) * steps;
-    } else if (stride >= lattice.nested_reach) {
+    } else if (stride >= lattice.nested_span_bytes) {
       lattice.nested.push_back(dim);
     } else {
       lattice.loose.push_back(dim);
@@ -269,7 +269,7 @@ Lattice make_lattice(const StridedRun& run, Arena* arena) {
       }
       continue;
     }
-    lattice.nested_reach += reach;
+    lattice.nested_span_bytes += reach;
   }
   return lattice;
 }
@@ -312,8 +312,8 @@ std::optional<uintptr_t> Lane::skip_to(uintptr_t address) {
 class LaneList {
  public:
   // Adds blocks to be checked for overlap. Returns false if their layout is too complex. With
-  // `refuse_repeats`, it also returns false if it finds an array that overlaps itself.
-  bool add(std::span<const BlockMemory> blocks, uint32_t side, bool refuse_repeats) {
+  // `refuse_self_overlap`, it also returns false if it finds an array that overlaps itself.
+  bool add(std::span<const BlockMemory> blocks, uint32_t side, bool refuse_self_overlap) {
     lanes_.reserve(lanes_.size() + blocks.size());
     const BlockMemory::Runs* known = nullptr;
     for (const BlockMemory& block : blocks) {
@@ -332,7 +332,7 @@ class LaneList {
       for (size_t i = 0; i < known->size(); ++i) {
         const Lattice& lattice = lattices_.back()[i];
         if (lattice.piece_bytes == 0) continue;
-        if (lattice.repeats && refuse_repeats) return false;
+        if (lattice.repeats && refuse_self_overlap) return false;
         if (lattice.lanes > kLooseLanesMax - loose_lanes_) return false;
         loose_lanes_ += lattice.lanes - 1;
         add_lanes(lattice, block.origin() + (*known)[i].base - lattice.shift, side);
@@ -355,7 +355,7 @@ class LaneList {
         rest /= dim.count;
       }
       const Lattice* pieces = lattice.nested.empty() ? nullptr : &lattice;
-      const uint64_t reach = pieces == nullptr ? lattice.piece_bytes : lattice.nested_reach;
+      const uint64_t reach = pieces == nullptr ? lattice.piece_bytes : lattice.nested_span_bytes;
       lanes_.push_back({lane, lane, lane + reach, pieces, side});
     }
   }

@@ -13,7 +13,7 @@ namespace {
 // cores from the inference engine.
 constexpr unsigned kThreadsMax = 4;
 constexpr unsigned kSocketThreads = 16;
-constexpr std::chrono::milliseconds kCopierLook{50};
+constexpr std::chrono::milliseconds kInterruptPollInterval{50};
 
 }  // namespace
 
@@ -52,7 +52,8 @@ void Copier::run(size_t num_units, bool alone, const std::function<void(size_t)>
   for (size_t i = job.next.fetch_add(1); i < num_units; i = job.next.fetch_add(1)) work(i);
   std::unique_lock lock(mutex_);
   std::erase(jobs_, &job);  // Dequeue the job, so that no more workers pick it up.
-  while (!left_.wait_for(lock, kCopierLook, [&] { return job.num_inside == 0; })) {
+  while (!worker_finished_.wait_for(lock, kInterruptPollInterval,
+                                    [&] { return job.num_active_workers == 0; })) {
     lock.unlock();
     // Only the calling thread can detect Ctrl-C, so it polls here on behalf of the worker threads.
     Interrupt::look();
@@ -77,13 +78,13 @@ void Copier::help() {
     wake_.wait(lock, [this] { return stopping_ || !jobs_.empty(); });
     if (stopping_) return;
     Job* const job = jobs_.front();
-    ++job->num_inside;
+    ++job->num_active_workers;
     lock.unlock();
     for (size_t i = job->next.fetch_add(1); i < job->num_units; i = job->next.fetch_add(1))
       (*job->work)(i);
     lock.lock();
     std::erase(jobs_, job);
-    if (--job->num_inside == 0) left_.notify_all();
+    if (--job->num_active_workers == 0) worker_finished_.notify_all();
   }
 }
 

@@ -37,8 +37,8 @@ class Copier {
     const std::function<void(size_t)>* work;
     size_t num_units;
     std::atomic<size_t> next{0};
-    // `num_inside` counts the worker threads running the job. mutex_ guards it.
-    size_t num_inside = 0;
+    // `num_active_workers` counts the worker threads running the job. mutex_ guards it.
+    size_t num_active_workers = 0;
   };
   void help();
   void stop();
@@ -49,7 +49,7 @@ class Copier {
   bool stopping_ = false;
   std::unique_ptr<Copier> for_sockets_;
   std::condition_variable wake_;
-  std::condition_variable left_;
+  std::condition_variable worker_finished_;
   std::vector<std::thread> helpers_;
 };
 

@@ -27,7 +27,7 @@ struct MemoryPolicy {
   IdList nodes;
   // Returns true if the policy just names the NUMA nodes to use, so that we can still interleave
   // over them. vLLM sets such a policy when an engine spans two CPU sockets.
-  bool only_confines() const {
+  bool allows_interleaving() const {
     // This is MPOL_PREFERRED_MANY, which was added in Linux 5.15.
     constexpr int kPreferredMany = 5;
     return mode == MPOL_BIND || mode == kPreferredMany;
@@ -61,14 +61,15 @@ Interleave::Interleave(const HostLimits& host, const std::string& wanted) : desc
     IdList sockets = host.socket_nodes();
     if (const MemoryPolicy policy = policy_among(sockets); policy.mode != MPOL_DEFAULT) {
       description_ = "the process's policy";
-      sockets = policy.only_confines() ? policy.nodes : IdList{};
+      sockets = policy.allows_interleaving() ? policy.nodes : IdList{};
     }
     if (wanted == "auto" && sockets.size() > 1) nodes_ = std::move(sockets);
   } else {
     nodes_ = parse_id_list(wanted);
   }
   for (const unsigned node : nodes_) {
-    if (IdList cpus = host.cpus_of(node); !cpus.empty()) visit_.push_back(std::move(cpus));
+    if (IdList cpus = host.cpus_of(node); !cpus.empty())
+      cpus_by_numa_node_.push_back(std::move(cpus));
   }
 }
 
@@ -78,18 +79,18 @@ void Interleave::apply(std::span<uint8_t> pool) {
   const std::vector<uint64_t> mask = mask_of(nodes_);
   if (syscall(SYS_mbind, pool.data(), pool.size(), MPOL_INTERLEAVE, mask.data(),
               mask.size() * kMaskWordBits + 1, 0U) == 0) {
-    visit_.clear();
+    cpus_by_numa_node_.clear();
   } else {
     description_ += " by first touch, because mbind failed: " + errno_text(errno);
   }
 }
 
 void Interleave::visit(uint32_t frame) const {
-  if (visit_.empty()) return;
-  const std::vector<uint64_t> mask = mask_of(visit_[frame % visit_.size()]);
+  if (cpus_by_numa_node_.empty()) return;
+  const std::vector<uint64_t> mask = mask_of(cpus_by_numa_node_[frame % cpus_by_numa_node_.size()]);
   if (syscall(SYS_sched_setaffinity, 0, mask.size() * sizeof mask[0], mask.data()) == 0) return;
   // Setting the CPU affinity failed. Warn at most once per NUMA node.
-  if (frame >= visit_.size()) return;
+  if (frame >= cpus_by_numa_node_.size()) return;
   add_notice("warning", "the pool is not evenly interleaved over the NUMA nodes " +
                             id_list_text(nodes_) + ": this process may neither set a memory " +
                             "policy nor run on the CPUs of each; give it CAP_SYS_NICE");

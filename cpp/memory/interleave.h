@@ -27,9 +27,9 @@ class Interleave {
  private:
   // The pool is spread over these NUMA nodes. If the list is empty, the kernel places the pages.
   IdList nodes_;
-  // `visit_` lists the CPUs of each NUMA node, for placing pages by first touch. It is cleared if
-  // mbind() succeeds.
-  std::vector<IdList> visit_;
+  // `cpus_by_numa_node_` lists the CPUs of each NUMA node, for placing pages by first touch. It is
+  // cleared if mbind() succeeds.
+  std::vector<IdList> cpus_by_numa_node_;
   std::string description_;
 };
 

@@ -152,7 +152,7 @@ void Pool::mark_frame_taken(uint32_t frame) {
 std::optional<uint32_t> Pool::take_frame() {
   if (num_free_frames_ == 0) {
     if (idle_.size == 0) return std::nullopt;
-    break_frame(idle_.head);
+    reclaim_frame(idle_.head);
   }
   while (free_bits_[free_hint_] == 0) ++free_hint_;
   const uint32_t frame = static_cast<uint32_t>(
@@ -241,15 +241,15 @@ void Pool::count_taken(const LargeSlot& large, bool taken) {
 }
 
 // Takes an empty 2 MiB frame away from its size class, so that any class can use it.
-void Pool::break_frame(uint32_t frame) {
+void Pool::reclaim_frame(uint32_t frame) {
   Frame& record = frames_[frame];
   if (record.size_class == kLargeClass) {
     // The blocks in this 2 MiB frame are gone, but their allocations were kept for reuse. Release
     // those allocations now. Releasing the last one frees the frame, which ends the loop.
     while (frames_[frame].kind == FrameKind::kCut) {
       const SlotId* const cells = record.cells.get();
-      break_large(*std::find_if(cells, cells + cells_per_frame(kLargeClass),
-                                [](SlotId slot) { return slot != kNoSlot; }));
+      destroy_large_slot(*std::find_if(cells, cells + cells_per_frame(kLargeClass),
+                                       [](SlotId slot) { return slot != kNoSlot; }));
     }
     return;
   }
@@ -269,12 +269,13 @@ void Pool::break_frame(uint32_t frame) {
 // Returns how many 8 KiB cells can be allocated to large blocks without evicting anything.
 uint64_t Pool::free_cells() const {
   const uint64_t frames = uint64_t{num_free_frames_} + idle_.size - num_idle_of_[kLargeClass];
-  return frames * cells_per_frame(kLargeClass) + num_open_cells_ + num_kept_cells_;
+  return frames * cells_per_frame(kLargeClass) + num_open_cells_ + num_free_list_cells_;
 }
 
 // Allocates up to `most` adjacent 8 KiB cells in `frame`, and returns how many it got. It uses the
 // first gap that is big enough, or else the longest gap.
-uint32_t Pool::give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* large) {
+uint32_t Pool::allocate_adjacent_cells(uint32_t frame, uint32_t most, SlotId slot,
+                                       LargeSlot* large) {
   Frame& record = frames_[frame];
   const uint32_t end = cells_per_frame(kLargeClass);
   uint32_t best = 0, best_cells = 0;
@@ -300,7 +301,7 @@ uint32_t Pool::give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* l
 }
 
 // Releases the memory of an unused large allocation, so that blocks of other sizes can use it.
-void Pool::break_large(SlotId slot) {
+void Pool::destroy_large_slot(SlotId slot) {
   unlist_large(slot);
   const LargeSlot large = std::move(large_.at(slot));
   large_.erase(slot);
@@ -326,7 +327,7 @@ void Pool::unlist_large(SlotId slot) {
   const auto list = free_large_.find(cells);
   unlink_free(list->second, slot);
   if (list->second.size == 0) free_large_.erase(list);
-  num_kept_cells_ -= cells;
+  num_free_list_cells_ -= cells;
 }
 
 // ---- take, commit, free ------------------------------------------------------------------------
@@ -369,9 +370,9 @@ std::optional<SlotId> Pool::take_large(uint32_t cells) {
   const uint32_t all = cells_per_frame(kLargeClass);
   while (uint64_t{num_free_frames_} * all + num_open_cells_ < cells) {
     if (idle_.size > 0) {
-      break_frame(idle_.head);
+      reclaim_frame(idle_.head);
     } else {
-      break_large(free_large_.begin()->second.head);
+      destroy_large_slot(free_large_.begin()->second.head);
     }
   }
   const SlotId slot = new_slot();
@@ -379,7 +380,7 @@ std::optional<SlotId> Pool::take_large(uint32_t cells) {
   LargeSlot& large = large_[slot];
   large.cells = cells;
   const auto take_run = [&](uint32_t frame, uint32_t most) {
-    return give_run(frame, most, slot, &large);
+    return allocate_adjacent_cells(frame, most, slot, &large);
   };
   uint32_t left = cells;
   for (const uint32_t frame : collect_frames(std::min(cells / all, num_free_frames_))) {
@@ -397,14 +398,14 @@ std::optional<SlotId> Pool::take_large(uint32_t cells) {
 
 // Returns true if a small block should be stored in the memory meant for large blocks. This avoids
 // spending a whole 2 MiB slab on a rare block size.
-bool Pool::borrows(SizeClass size_class) const {
-  constexpr size_t kBegunShare = 4, kBegunMin = 3;
+bool Pool::should_use_large_cells(SizeClass size_class) const {
+  constexpr size_t kPartialFramesDivisor = 4, kPartialFramesMin = 3;
   if (size_class == kLargeClass || free_small_[size_class].size > 0 ||
       carving_[size_class] != kNoFrame ||
       2 * num_borrowed_[size_class] >= cells_per_frame(kLargeClass))
     return false;
   const size_t begun = kNumClasses - static_cast<size_t>(std::ranges::count(carving_, kNoFrame));
-  return begun >= std::max(kBegunMin, frames_.size() / kBegunShare);
+  return begun >= std::max(kPartialFramesMin, frames_.size() / kPartialFramesDivisor);
 }
 
 std::optional<SlotId> Pool::take_slot(const Shape& shape, SizeClass own) {
@@ -450,7 +451,8 @@ void Pool::take_each(std::span<const uint64_t> lengths,
 std::optional<Pool::Taken> Pool::take_locked(uint64_t bytes) {
   const Shape shape = shape_of(bytes);
   const SizeClass own = shape.size_class;
-  auto slot = borrows(own) ? take_slot(shape_in(kLargeClass, bytes), own) : std::nullopt;
+  auto slot =
+      should_use_large_cells(own) ? take_slot(shape_in(kLargeClass, bytes), own) : std::nullopt;
   if (!slot) slot = take_slot(shape, own);
   return slot ? std::optional(grant(*slot, bytes)) : std::nullopt;
 }
@@ -498,7 +500,7 @@ void Pool::free(SlotId slot) {
   }
   const LargeSlot& large = large_.at(slot);
   push_free(free_large_[large.cells], slot);
-  num_kept_cells_ += large.cells;
+  num_free_list_cells_ += large.cells;
   num_borrowed_[large.borrower] -= large.cells;
   count_taken(large, false);
 }

@@ -214,7 +214,7 @@ class Pool {
   void unlink_free(FreeList& list, SlotId slot);
   SlotId pop_free(FreeList& list);
 
-  bool borrows(SizeClass size_class) const;
+  bool should_use_large_cells(SizeClass size_class) const;
   std::optional<SlotId> take_slot(const Shape& shape, SizeClass own);
   Taken grant(SlotId slot, uint64_t bytes);
   bool open_for(uint64_t frame, SizeClass size_class) const;
@@ -229,10 +229,10 @@ class Pool {
   void mark_frame_free(uint32_t frame);
   void mark_frame_taken(uint32_t frame);
   void cut(uint32_t frame, SizeClass size_class);
-  uint32_t give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* large);
+  uint32_t allocate_adjacent_cells(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* large);
   uint64_t free_cells() const;
-  void break_frame(uint32_t frame);
-  void break_large(SlotId slot);
+  void reclaim_frame(uint32_t frame);
+  void destroy_large_slot(SlotId slot);
   void unlist_large(SlotId slot);
   void count_taken(uint32_t frame, uint32_t cells, bool taken);
   void count_taken(const LargeSlot& large, bool taken);
@@ -258,9 +258,9 @@ class Pool {
   // These 2 MiB frames hold large blocks, and have space left.
   FrameList open_{&Frame::open};
   uint64_t num_open_cells_ = 0;
-  // When a large block is freed, its allocation is kept for reuse. `num_kept_cells_` is the total
-  // size of those allocations, in units of 8 KiB.
-  uint64_t num_kept_cells_ = 0;
+  // When a large block is freed, its allocation is kept for reuse. `num_free_list_cells_` is the
+  // total size of those allocations, in units of 8 KiB.
+  uint64_t num_free_list_cells_ = 0;
   std::vector<Slot> slots_;
   std::vector<SlotId> vacant_slots_;
   FreeList free_small_[kNumClasses];

@@ -191,7 +191,7 @@ std::string Pool::audit() const {
     kept_cells += cells * list.size;
   }
   if (listed != free_slots) return "free slots and free lists differ";
-  if (kept_cells != num_kept_cells_) return "cells of free large slots are miscounted";
+  if (kept_cells != num_free_list_cells_) return "cells of free large slots are miscounted";
   for (const auto& [slot, large] : large_) {
     std::string problem = audit_large(slot, large);
     if (!problem.empty()) return problem;

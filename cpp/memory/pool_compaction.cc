@@ -11,7 +11,7 @@ Pool::Holes Pool::holes() const {
   Holes holes{};
   for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
     const uint64_t each = cells_per_frame(size_class);
-    uint64_t cells = num_open_cells_ + num_kept_cells_;
+    uint64_t cells = num_open_cells_ + num_free_list_cells_;
     if (size_class != kLargeClass) {
       const uint32_t carving = carving_[size_class];
       cells = free_small_[size_class].size +
@@ -64,13 +64,14 @@ std::vector<SlotId> Pool::take_holes(uint32_t frame, SizeClass size_class) {
     return taken;
   // Compaction must move blocks into partly filled 2 MiB frames, or it gains nothing. So take the
   // slots of empty frames off the free lists.
-  while (idle_.size > 0) break_frame(idle_.head);
+  while (idle_.size > 0) reclaim_frame(idle_.head);
   if (size_class == kLargeClass) {
-    while (!free_large_.empty()) break_large(free_large_.begin()->second.head);
+    while (!free_large_.empty()) destroy_large_slot(free_large_.begin()->second.head);
     if (record.num_owned == cells) return taken;
     const SlotId slot = taken.emplace_back(new_slot());
     LargeSlot& large = large_[slot];
-    while (record.num_owned < cells) large.cells += give_run(frame, cells, slot, &large);
+    while (record.num_owned < cells)
+      large.cells += allocate_adjacent_cells(frame, cells, slot, &large);
     num_borrowed_[kLargeClass] += large.cells;
     count_taken(large, true);
     segment_.header(slot).offset = large.extents.front().offset;

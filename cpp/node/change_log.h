@@ -36,7 +36,7 @@ class ChangeLog {
   // Records why the node no longer holds a block in any tier, or why it refused to store the block.
   void add_eviction_record(const LockedStripe& stripe, const BlockKey& key, const Namespace& space,
                            Cause cause) {
-    const EvictionRecord eviction_record{block_name(key, space.seed), cause};
+    const EvictionRecord eviction_record{block_fingerprint(key, space.seed), cause};
     eviction_records_.add(eviction_record, monotonic_now());
     for (Log& log : logs_[stripe]) {
       const bool listens = log.synced || !log.eviction_records.empty();

@@ -10,7 +10,7 @@ constexpr uint64_t kReserveSlotsMax = 256;
 constexpr uint64_t kReserveShare = 16;  // Keep at most one free slot per 16 stored blocks.
 // Background eviction can wait for the adaptive policy to choose victims. Meanwhile, puts use up
 // the reserve of free slots. The wait ends when only 1/4 of that reserve is left.
-constexpr uint64_t kLastReserveShare = 4;
+constexpr uint64_t kLowReserveDivisor = 4;
 
 }  // namespace
 
@@ -244,7 +244,7 @@ uint64_t Evictor::reserve_for(const Shape& shape) const {
   return std::min({slots, kReserveSlotsMax, blocks / kReserveShare});
 }
 
-uint64_t Evictor::reserve_lacks(const Shape& shape) const {
+uint64_t Evictor::reserve_shortfall(const Shape& shape) const {
   const uint64_t reserve = reserve_for(shape);
   return reserve == 0 ? 0 : reserve - std::min(reserve, pool_.free_slots(shape, reserve));
 }
@@ -258,7 +258,7 @@ bool Evictor::evict_batch(const Shape& shape) {
   if (!query) return false;
   // Keep the batch small to avoid evicting too much. Other threads may be freeing slots too.
   constexpr uint64_t kVictimsMax = 32;
-  const uint64_t wanted = std::min(reserve_lacks(shape), kVictimsMax);
+  const uint64_t wanted = std::min(reserve_shortfall(shape), kVictimsMax);
   uint64_t gone = 0;
   while (gone < wanted && evict_one(*query, {})) ++gone;
   return gone > 0;
@@ -273,7 +273,7 @@ bool Evictor::refill_reserves() {
       if (evict_batch(shape)) continue;
       // Without an SSD, evicting the wrong block loses it for good. The adaptive policy chooses
       // better victims, so wait for its choice as long as enough slots are free.
-      const uint64_t last = reserve_for(shape) / kLastReserveShare;
+      const uint64_t last = reserve_for(shape) / kLowReserveDivisor;
       const bool can_wait = victims_.plan_is_active() && tier_index_.tier() == nullptr &&
                             pool_.free_slots(shape, last + 1) > last;
       if (evict_over_quota(shape, {}, can_wait)) continue;
@@ -293,7 +293,7 @@ bool Evictor::refill_reserves() {
 uint64_t Evictor::spare_bytes() const {
   uint64_t bytes = victims_.evict_first_bytes();
   for (const Shape& shape : victims_.shapes_in_use())
-    bytes -= std::min(bytes, reserve_lacks(shape) * shape_bytes(shape));
+    bytes -= std::min(bytes, reserve_shortfall(shape) * shape_bytes(shape));
   return bytes;
 }
 

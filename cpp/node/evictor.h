@@ -32,7 +32,7 @@ class Evictor {
   // Evicts blocks until there are enough free slots of each size. Returns false if it runs out of
   // blocks to evict.
   bool refill_reserves();
-  bool reserve_full(const Shape& shape) const { return reserve_lacks(shape) == 0; }
+  bool reserve_full(const Shape& shape) const { return reserve_shortfall(shape) == 0; }
   uint64_t free_bytes() const;
   // Returns the total size of the blocks marked "evict first", minus the bytes that background
   // eviction is about to free.
@@ -65,7 +65,7 @@ class Evictor {
   Outcome demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   uint64_t reserve_for(const Shape& shape) const;
   // Returns how many more slots of this size must be freed to reach the evictor's target.
-  uint64_t reserve_lacks(const Shape& shape) const;
+  uint64_t reserve_shortfall(const Shape& shape) const;
   uint64_t unreserved_bytes() const;
 
   Segment& segment_;

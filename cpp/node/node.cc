@@ -14,17 +14,17 @@ namespace {
 
 // An on-demand pool grows whenever fewer than kAheadFrames frames (2 MiB each) are free.
 constexpr uint32_t kAheadFrames = 128;
-constexpr std::chrono::milliseconds kLookAtNeed{20}, kLookAtMemory{1000};
+constexpr std::chrono::milliseconds kGrowthPollInterval{20}, kHostMemoryPollInterval{1000};
 
 // Background scrubbing checks at most 16 MiB per second, which costs under 1% of one core.
 constexpr std::chrono::milliseconds kScrubPause{250};
 [[maybe_unused]] constexpr uint64_t kScrubBytes = uint64_t{4} << 20;
 [[maybe_unused]] constexpr uint32_t kScrubBlocks = 1000;
 
-constexpr int kAudits = 10;
+constexpr int kAuditAttempts = 10;
 // A put that waits for space polls at this interval, because not every event that frees space sends
 // a wakeup.
-constexpr Nanos kLookAgain = 10 * kMillisecond;
+constexpr Nanos kSpacePollInterval = 10 * kMillisecond;
 
 // Returns a random id, for example for a lease. It uses a per-thread generator, because asking the
 // kernel for every id would be too slow.
@@ -240,17 +240,17 @@ std::shared_ptr<LeaseBatch> Node::redeem(const Id& ticket, Session& session) {
 // ---- population --------------------------------------------------------------------------------
 
 // Waits until a growing pool needs more memory. Returns false if the node is stopping.
-bool Node::wait_for_need() {
+bool Node::wait_until_growth_needed() {
   const auto needed = [this] {
     return num_sleeping_.load() > 0 || pool_.free_frames() < kAheadFrames;
   };
   std::unique_lock lock(mutex_);
   while (!stopping_ && !needed()) {
     // Wake the threads that wait in settle() for the pool to stop growing.
-    if (!std::exchange(enough_, true)) room_.notify_all();
-    grow_.wait_for(lock, kLookAtNeed);
+    if (!std::exchange(growth_paused_, true)) room_.notify_all();
+    grow_.wait_for(lock, kGrowthPollInterval);
   }
-  enough_ = false;
+  growth_paused_ = false;
   return !stopping_;
 }
 
@@ -271,7 +271,7 @@ bool Node::wait_for_memory(std::string* error) {
   stop_growing(std::move(shortage));
   std::unique_lock lock(mutex_);
   do {
-    if (grow_.wait_for(lock, kLookAtMemory, [this] { return stopping_; })) return false;
+    if (grow_.wait_for(lock, kHostMemoryPollInterval, [this] { return stopping_; })) return false;
     lock.unlock();
     shortage = segment_->shortage();
     lock.lock();
@@ -298,7 +298,7 @@ void Node::populate(uint32_t kept_frames, Copier& helpers) {
   std::string error;
   for (uint32_t frame = 0, count = 0; frame < segment_->num_frames(); frame += count) {
     const bool is_new = frame >= kept_frames;
-    if (is_new && grows_ && !wait_for_need()) break;
+    if (is_new && grows_ && !wait_until_growth_needed()) break;
     // Check the host's free memory at regular intervals. The first 2 MiB of the pool need no check,
     // because they are already faulted in.
     if (is_new && frame % kStep == 1 && !wait_for_memory(&error)) break;
@@ -378,7 +378,7 @@ void Node::evict_in_background() {
 }
 
 void Node::sweep_cleared() {
-  if (!blocks_.table.has_cleared()) return;
+  if (!blocks_.table.needs_sweep()) return;
   try {
     const RoomChange change(*this);
     blocks_.table.sweep_cleared([this] {
@@ -452,12 +452,12 @@ bool RoomWait::useless(uint64_t own) {
     return true;
   }
   // Space can become free without a wakeup, so set a timer to check again.
-  look_again_ = changing || lapse != kNever ? now + kLookAgain : kNever;
-  if (!changing && lapse != kNever) look_again_ = std::max(lapse + 1, look_again_);
+  next_poll_at_ = changing || lapse != kNever ? now + kSpacePollInterval : kNever;
+  if (!changing && lapse != kNever) next_poll_at_ = std::max(lapse + 1, next_poll_at_);
   return false;
 }
 
-bool RoomWait::overdue(Nanos deadline) const { return disk_is_late(began_, deadline); }
+bool RoomWait::overdue(Nanos deadline) const { return demotion_is_overdue(began_, deadline); }
 
 void RoomWait::holds(uint64_t own) {
   const std::lock_guard lock(node_.mutex_);
@@ -469,7 +469,7 @@ void RoomWait::sleep(Nanos deadline) {
   node_.num_sleeping_.fetch_add(1);
   {
     std::unique_lock lock(node_.mutex_);
-    node_.room_.wait_until(lock, to_time_point(std::min(deadline, look_again_)),
+    node_.room_.wait_until(lock, to_time_point(std::min(deadline, next_poll_at_)),
                            [&] { return node_.frees() != frees_; });
   }
   node_.num_sleeping_.fetch_sub(1);
@@ -478,8 +478,8 @@ void RoomWait::sleep(Nanos deadline) {
 bool Node::settle(Nanos deadline) {
   std::unique_lock lock(mutex_);
   return room_.wait_until(lock, to_time_point(deadline), [this] {
-    return (!populating() || enough_) && refills_wanted_ == refills_done_ &&
-           !blocks_.table.has_cleared();
+    return (!populating() || growth_paused_) && refills_wanted_ == refills_done_ &&
+           !blocks_.table.needs_sweep();
   });
 }
 
@@ -515,7 +515,7 @@ uint64_t Node::stuck_bytes() {
 // so the audit retries before it reports a problem.
 std::string Node::audit() {
   std::string problem;
-  for (int look = 0; look < kAudits; ++look) {
+  for (int look = 0; look < kAuditAttempts; ++look) {
     if (look > 0) std::this_thread::sleep_for(std::chrono::milliseconds(look));
     auto [granted, leased] = warm_restart_.grants_and_leases();
     for (const auto& session : sessions()) leased += session->num_leased();

@@ -132,7 +132,7 @@ class Node {
   void prefetch(KeySpan keys, const Namespace& space, const CallLimits& limits);
   void populate(uint32_t kept_frames, Copier& helpers);
   void free_holds_in_background();
-  bool wait_for_need();
+  bool wait_until_growth_needed();
   bool wait_for_memory(std::string* error);
   void stop_growing(std::string why);
   void evict_in_background();
@@ -188,7 +188,8 @@ class Node {
   std::atomic<uint32_t> num_sleeping_{0};  // Counts the threads in RoomWait::sleep().
   std::condition_variable evict_;          // Signals that the eviction thread has work.
   const bool grows_;
-  bool enough_ = false;  // True while a growing pool needs no more memory. Guarded by mutex_.
+  bool growth_paused_ =
+      false;  // True while a growing pool needs no more memory. Guarded by mutex_.
   std::condition_variable grow_;     // Wakes the populator thread at shutdown.
   bool warned_of_shortage_ = false;  // Only the populator thread uses this flag.
   std::thread populator_;
@@ -244,7 +245,7 @@ class RoomWait {
   const Nanos began_;
   uint64_t frees_ = 0;
   uint64_t own_ = 0;
-  Nanos look_again_ = kNever;
+  Nanos next_poll_at_ = kNever;
 };
 
 }  // namespace kvstore

@@ -11,7 +11,7 @@ constexpr Nanos kPrefetchTimeout = 1'000 * kMillisecond;
 // New prefetch requests are ignored while the queue holds more than this many keys.
 constexpr size_t kPrefetchKeysMax = size_t{1} << 20;
 constexpr Nanos kPrefetchTtl = 60'000 * kMillisecond;
-constexpr std::chrono::milliseconds kLookAtReads{50};
+constexpr std::chrono::milliseconds kUnreadPollInterval{50};
 
 }  // namespace
 
@@ -77,7 +77,7 @@ void Prefetcher::promote(Batch batch) {
   const CallLimits limits{batch.expires, &stopping_};
   for (keep_demoted(&batch); !has_room(batch.bytes); keep_demoted(&batch)) {
     if (early_end(limits) != Status::kOk) return;
-    std::this_thread::sleep_for(kLookAtReads);
+    std::this_thread::sleep_for(kUnreadPollInterval);
   }
   if (limits.passed()) return;
   promote_(batch.keys, *batch.space, {monotonic_now() + kPrefetchTimeout, &stopping_});

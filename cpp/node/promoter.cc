@@ -160,8 +160,9 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
   };
   const auto take = [&](size_t i, TierReader::Result result, std::span<const uint8_t> bytes) {
     Promotion& one = *claimed[i];
-    const auto here =
-        land(one, result, bytes) ? blocks_.table.lease(one.name, one.stamp, false) : std::nullopt;
+    const auto here = verify_and_commit(one, result, bytes)
+                          ? blocks_.table.lease(one.name, one.stamp, false)
+                          : std::nullopt;
     if (here) leases->promoted.push_back(here->entry);
     unclaim(one);
     if (here && on_read) on_read(one.item, *here);
@@ -171,7 +172,8 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
 }
 
 // Verifies and commits a block read from the SSD. Returns whether the block is now in DRAM.
-bool Promoter::land(Promotion& one, TierReader::Result result, std::span<const uint8_t> bytes) {
+bool Promoter::verify_and_commit(Promotion& one, TierReader::Result result,
+                                 std::span<const uint8_t> bytes) {
   if (result == TierReader::Result::kMissed) return false;
   if (result == TierReader::Result::kLost ||
       !fill_slot(segment_.data(), one.slot, one.block.record, bytes)) {
@@ -190,7 +192,7 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
                          Leases* leases) {
   while (true) {
     const bool over = limits.passed() || limits.stopped();
-    const bool overdue = disk_is_late(began, limits.deadline);
+    const bool overdue = demotion_is_overdue(began, limits.deadline);
     const uint64_t catch_ups = blocks_.tier_index.status().catch_ups;
     auto slot = blocks_.evictor.take_slot(nullptr, promotion->block.record.length,
                                           {promotion->stamp, overdue});

@@ -50,7 +50,8 @@ class Promoter {
   void promote_claimed(std::vector<Promotion>& promotions, const CallLimits& limits,
                        const OnRead& on_read, Leases* leases);
   bool take_slot(Promotion* promotion, Nanos began, const CallLimits& limits, Leases* leases);
-  bool land(Promotion& promotion, TierReader::Result result, std::span<const uint8_t> bytes);
+  bool verify_and_commit(Promotion& promotion, TierReader::Result result,
+                         std::span<const uint8_t> bytes);
   bool commit(const Promotion& promotion);
   bool claim(const BlockName& name);
   void unclaim(Promotion& promotion);

@@ -8,10 +8,10 @@ namespace {
 
 // A long prompt is marked as used again after writes fill 1/64 of the pool. This renews its
 // protection from eviction, which would end at 1/32 (policy/grace.h).
-constexpr uint64_t kStaleShare = 64;
+constexpr uint64_t kRefreshPoolDivisor = 64;
 // In used_bytes(), reading 8 bytes counts the same as writing 1 byte. Writes matter more because
 // they cause evictions.
-constexpr uint64_t kUsesPerPut = 8;
+constexpr uint64_t kReadBytesPerWrittenByte = 8;
 
 // Returns the limit on the total number of keys in registered prefixes. Each key takes 34 to 68
 // bytes.
@@ -25,7 +25,7 @@ size_t weight_of(const RegisteredPrefix& chain) { return chain.keys.size() + 8; 
 }  // namespace
 
 uint64_t RegisteredPrefixes::used_bytes() const {
-  return used_bytes_.load(std::memory_order_relaxed) / kUsesPerPut +
+  return used_bytes_.load(std::memory_order_relaxed) / kReadBytesPerWrittenByte +
          table_.counters().committed_bytes.load();
 }
 
@@ -47,7 +47,8 @@ bool RegisteredPrefixes::is_stale(const RegisteredPrefix& chain, const Namespace
       planned_.is_active(clock_.current()) ? timing.cluster.chain_stamp : timing.cluster.chain_ttl;
   // Randomize the threshold, so that the TP ranks do not always refresh their blocks in the same
   // order. In a fixed order, LRU would always evict the same rank's blocks first.
-  const uint64_t most = room / kStaleShare - mix(chain.batch) % (room / kStaleShare / 2 + 1);
+  const uint64_t most =
+      room / kRefreshPoolDivisor - mix(chain.batch) % (room / kRefreshPoolDivisor / 2 + 1);
   return chain.keys.size() < kLongChainBlocks || now - chain.stamped_at >= ttl ||
          used_bytes() - chain.used_bytes >= most;
 }

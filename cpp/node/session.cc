@@ -35,7 +35,7 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   }
   if (hands_over.load()) blocks_.planned.hand_over(keys, space_);
   const size_t count = request.keys.size() - request.skip;
-  describe_items(request, registered ? registered->batch : number, batch.get());
+  add_put_items(request, registered ? registered->batch : number, batch.get());
   if (stuck_bytes(now) <= limits_.stuck_bytes_max) {
     blocks_.reserve_free(request.keys.subspan(request.skip), request.lengths, space_, batch.get());
     grant_items(*batch, request.chain, false);
@@ -73,7 +73,7 @@ bool Session::begin_attempt(const Id& attempt) {
 }
 
 // Adds an element to `batch->items` for each block of the put. Slots are reserved later.
-void Session::describe_items(const PutRequest& request, uint64_t used_at, GrantBatch* batch) const {
+void Session::add_put_items(const PutRequest& request, uint64_t used_at, GrantBatch* batch) const {
   const size_t count = request.keys.size() - request.skip;
   batch->items.resize(count);
   batch->statuses.assign(count, Status::kOutOfSpace);
@@ -91,7 +91,7 @@ void Session::describe_items(const PutRequest& request, uint64_t used_at, GrantB
 // Records the put's reserved slots, or frees them if the put or the session has ended meanwhile.
 void Session::finish_attempt(const std::shared_ptr<GrantBatch>& batch) {
   const std::lock_guard lock(mutex_);
-  if (reserving_.erase(batch->id.high) == 0 || over_) {
+  if (reserving_.erase(batch->id.high) == 0 || ended_) {
     give_up(*batch);
   } else {
     grants_.emplace(batch->id.high, batch);
@@ -326,7 +326,7 @@ void Session::keep(const std::shared_ptr<LeaseBatch>& batch, Nanos now) {
   leases_.emplace(batch->id, batch);
   num_asked_ += batch->weight();
   if (batch->needs_pages && limits_.num_needs != nullptr) limits_.num_needs->fetch_add(1);
-  if (!over_) return;
+  if (!ended_) return;
   batch->release_asked = true;
   if (batch->reading == 0) end_leases(*batch, true);
 }
@@ -474,7 +474,7 @@ bool Session::pin(const BlockKey& key, bool keep) {
   if (keep) return blocks_.table.keep(key, space_, true);
   const std::lock_guard lock(mutex_);
   uint64_t generation = 0;
-  if (over_ || !blocks_.table.pin(key, space_, &generation)) return false;
+  if (ended_ || !blocks_.table.pin(key, space_, &generation)) return false;
   sweep_pins();
   Pins& pins = pins_[key];
   if (pins.generation != generation) pins = {generation, 0};
@@ -493,11 +493,11 @@ bool Session::pin_until(const BlockKey& key, Nanos deadline, bool soft) {
 // Forgets pins whose blocks no longer exist. The scan runs only when the session has many pins.
 // REQUIRES: mutex_ is held.
 void Session::sweep_pins() {
-  if (pins_.size() + timed_keys_.size() < pins_max_) return;
+  if (pins_.size() + timed_keys_.size() < pin_sweep_threshold_) return;
   const auto is_gone = [&](const BlockKey& key) { return !blocks_.table.holds(key, space_); };
   std::erase_if(pins_, [&](const auto& pinned) { return is_gone(pinned.first); });
   std::erase_if(timed_keys_, is_gone);
-  pins_max_ = std::max(kPinsKept, 2 * (pins_.size() + timed_keys_.size()));
+  pin_sweep_threshold_ = std::max(kPinSweepThresholdMin, 2 * (pins_.size() + timed_keys_.size()));
 }
 
 void Session::forget_pins(const BlockKey& key) {
@@ -580,7 +580,7 @@ void Session::end_all() {
   if (outlives_node()) return;
   {
     const std::lock_guard lock(mutex_);
-    over_ = true;
+    ended_ = true;
   }
   end();
   const std::lock_guard lock(mutex_);
@@ -593,7 +593,7 @@ bool Session::end_all_if_idle() {
     const bool views = std::ranges::any_of(
         leases_, [](const auto& lease) { return lease.second->kind == LeaseKind::kView; });
     if (views || !grants_.empty() || !pins_.empty()) return false;
-    over_ = true;
+    ended_ = true;
   }
   end_all();
   return true;

@@ -175,12 +175,12 @@ class Session {
   };
   static constexpr size_t kGivenUpMax = 256;
   // Once a session has this many pins, it starts discarding the pins whose blocks no longer exist.
-  static constexpr size_t kPinsKept = 1024;
+  static constexpr size_t kPinSweepThresholdMin = 1024;
   std::shared_ptr<GrantBatch> find_grants(const Id& attempt) const;
   bool touch_prefix(KeySpan prefix, size_t first_depth, uint64_t number);
   RegisteredPrefix resume_chain(const PutRequest& request, Nanos now);
   bool begin_attempt(const Id& attempt);
-  void describe_items(const PutRequest& request, uint64_t used_at, GrantBatch* batch) const;
+  void add_put_items(const PutRequest& request, uint64_t used_at, GrantBatch* batch) const;
   void finish_attempt(const std::shared_ptr<GrantBatch>& batch);
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
   Exemption exemption_of(const GrantBatch& batch) const;
@@ -215,9 +215,9 @@ class Session {
   // Lists the keys on which this session has set a timed pin. A key stays listed after its pin
   // expires. Otherwise, unpinning that key could release another client's pin.
   std::unordered_set<BlockKey, HashKey> timed_keys_;
-  size_t pins_max_ = kPinsKept;
+  size_t pin_sweep_threshold_ = kPinSweepThresholdMin;
   // True once the session has ended. Requests that are still running must then release their slots.
-  bool over_ = false;
+  bool ended_ = false;
 };
 
 }  // namespace kvstore

@@ -4,16 +4,16 @@ namespace kvstore {
 namespace {
 
 // The tier's background thread wakes at least this often.
-constexpr Nanos kUpkeep = 1'000 * kMillisecond;
+constexpr Nanos kMaintenanceInterval = 1'000 * kMillisecond;
 // At shutdown, pending SSD writes get at least this long to finish.
 constexpr Nanos kFinishTimeout = 1'000 * kMillisecond;
 constexpr Nanos kPackTimeout = 2'000 * kMillisecond;
 // Quota enforcement does not evict a block for this long after an access, because a slow get may
 // still be reading the block.
-constexpr Nanos kLongGet = 5'000 * kMillisecond;
+constexpr Nanos kQuotaEvictionMinAge = 5'000 * kMillisecond;
 // Journal keys that start with this character record which tenant owns a namespace. The rest of the
 // key is the namespace's hash.
-constexpr char kLabelKey = 't';
+constexpr char kLabelKeyPrefix = 't';
 
 TierRef to_tier(DiskRef ref) {
   return {ref.generation, uint64_t{ref.region} << 32 | uint64_t{ref.position} << 8 | ref.disk};
@@ -164,20 +164,21 @@ void SsdTier::release() {
 void SsdTier::persist(const Namespace& space, Change change) {
   if (change == Change::kVersion) return disks_->note_version(space.digest, space.version);
   const std::vector<uint8_t> label = wire::encode(label_of(space));
-  disks_->note(kLabelKey + space.digest, {label.begin(), label.end()});
+  disks_->note(kLabelKeyPrefix + space.digest, {label.begin(), label.end()});
 }
 
 void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed) {
   thread_ =
       std::thread([this, &index, wake = std::move(wake_evictor), freed = std::move(room_freed)] {
         for (uint64_t switches = disks_->switches();;) {
-          disks_->wait_for_work(later(monotonic_now(), kUpkeep));
+          disks_->wait_for_work(later(monotonic_now(), kMaintenanceInterval));
           if (stopping_.load()) return;
           wake();
           const bool released = start_.load() == Start::kReleased;
           try {
             restore_pins();
-            const Stamp in_use_since = make_stamp(BatchClock::at(monotonic_now(), kLongGet), 0);
+            const Stamp in_use_since =
+                make_stamp(BatchClock::at(monotonic_now(), kQuotaEvictionMinAge), 0);
             while (const auto leaving = disks_->leaving(index.over_quota(), in_use_since))
               evict(index, *leaving);
             disks_->look_after();
@@ -205,7 +206,7 @@ std::vector<Disks::Restoring> SsdTier::begin_restore(
   for (const auto& head : heads) {
     if (!head) continue;
     for (const auto& [key, value] : *head) {
-      if (key[0] == kLabelKey) labels_.emplace(key.substr(1), value);
+      if (key[0] == kLabelKeyPrefix) labels_.emplace(key.substr(1), value);
     }
   }
   return outcomes;

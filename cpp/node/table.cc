@@ -397,7 +397,7 @@ uint32_t BlockTable::clear(Namespace& space, uint32_t to) {
   if (space.ssd_bytes.load() > 0)
     stripes_.for_each([&](const LockedStripe& stripe) { work += tier_index_.size(stripe); });
   if (work > kSweptAtOnceMax) {
-    clears_.fetch_add(1);
+    sweeps_requested_.fetch_add(1);
   } else {
     for (uint32_t number = 0; number < kStripes; ++number) sweep_stripe(number, &space);
   }
@@ -405,12 +405,12 @@ uint32_t BlockTable::clear(Namespace& space, uint32_t to) {
 }
 
 void BlockTable::sweep_cleared(const std::function<bool()>& stopped) {
-  const uint64_t clears = clears_.load();
+  const uint64_t clears = sweeps_requested_.load();
   for (uint32_t number = 0; number < kStripes; ++number) {
     if (stopped()) return;
     sweep_stripe(number, nullptr);
   }
-  clears_swept_.store(clears);
+  sweeps_finished_.store(clears);
 }
 
 // Frees the blocks that clear() has invalidated. Scans DRAM before the SSD, so that a block is not

@@ -131,7 +131,7 @@ class BlockTable {
   // Invalidates the namespace's blocks by raising its version to `to`, or by one if `to` is zero.
   // Returns the resulting version. A large namespace's memory is freed later, by sweep_cleared().
   uint32_t clear(Namespace& space, uint32_t to = 0);
-  bool has_cleared() const { return clears_.load() != clears_swept_.load(); }
+  bool needs_sweep() const { return sweeps_requested_.load() != sweeps_finished_.load(); }
   // Frees the blocks of cleared namespaces that were too large for clear() to free at once. Only
   // one thread at a time may call this.
   void sweep_cleared(const std::function<bool()>& stopped);
@@ -204,9 +204,9 @@ class BlockTable {
   std::atomic<int64_t> busy_bytes_{0};
   std::atomic<uint64_t> num_leased_{0}, hot_bytes_{0};
   std::atomic<bool> evicting_{false};
-  // clear() frees a large namespace in the background. `clears_` is the number of such jobs
-  // requested, and `clears_swept_` is the number finished.
-  std::atomic<uint64_t> clears_{0}, clears_swept_{0};
+  // clear() frees a large namespace in the background. `sweeps_requested_` is the number of such
+  // jobs requested, and `sweeps_finished_` is the number finished.
+  std::atomic<uint64_t> sweeps_requested_{0}, sweeps_finished_{0};
   BlockCounters counters_;
 };
 

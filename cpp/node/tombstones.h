@@ -28,12 +28,12 @@ class Tombstones {
     if (young_.size() < kKeysMax) {
       young_[fingerprint] = {now};
     } else {
-      all_until_ = young_until_;
+      overflowed_until_ = young_until_;
     }
   }
   // Returns true if the table of removed blocks has recently overflowed. The node then cannot tell
   // which blocks were removed, so it refuses every copy from another node.
-  bool covers_all(uint64_t now) const { return now < all_until_; }
+  bool covers_all(uint64_t now) const { return now < overflowed_until_; }
   // Returns false if storing this block would undo a removal. That happens when another node sends
   // a copy that was written before the key was removed.
   bool admit(uint64_t fingerprint, uint64_t put_at, uint64_t copied_at) {
@@ -67,7 +67,7 @@ class Tombstones {
     return now < old_until_ && old_.contains(fingerprint) ? &old_[fingerprint] : nullptr;
   }
   std::unordered_map<uint64_t, Times> young_, old_;
-  uint64_t young_since_ = 0, young_until_ = 0, old_until_ = 0, all_until_ = 0;
+  uint64_t young_since_ = 0, young_until_ = 0, old_until_ = 0, overflowed_until_ = 0;
 };
 
 }  // namespace kvstore

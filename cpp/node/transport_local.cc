@@ -12,7 +12,7 @@
 namespace kvstore {
 namespace {
 
-constexpr Nanos kCopyShare = 4;
+constexpr Nanos kCopyTimeDivisor = 4;
 // A waiting put checks for Ctrl-C at this interval, because a signal does not wake it.
 constexpr Nanos kInterruptPoll = 100 * kMillisecond;
 
@@ -167,7 +167,7 @@ GetOutcome LocalTransport::get_step(KeySpan keys, const Memories& blocks, ByteRa
   // the caller.
   CallLimits for_disk = limits.for_chunk();
   if (limits.deadline != kNever)
-    for_disk.deadline -= (for_disk.deadline - monotonic_now()) / kCopyShare;
+    for_disk.deadline -= (for_disk.deadline - monotonic_now()) / kCopyTimeDivisor;
   // To save time, blocks are copied to the caller as soon as they arrive from the SSD. `copied`
   // lists those blocks.
   std::vector<std::pair<size_t, EntryRef>> copied;

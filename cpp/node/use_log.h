@@ -42,13 +42,14 @@ class UseLog {
   // for a later report, so that their clients have time to write all replicas.
   void take(Nanos eviction_age, Nanos now, wire::CopyDelta* delta) {
     if (!is_on()) return;
-    const Nanos period = std::min(eviction_age / kPeriodsInAge, timing.copies.use_period_max);
+    const Nanos period =
+        std::min(eviction_age / kPeriodsPerEvictionAge, timing.copies.use_period_max);
     if (const Stamp began = period_began_.load(); began == 0 || clock_.age_of(began, now) >= period)
       period_began_.store(BatchClock::at(now) << kDepthBits);
     const std::lock_guard lock(mutex_);
     for (auto [uses, delay] :
          {std::pair(&used_, Nanos{0}), std::pair(&put_, timing.copies.replica_wait)}) {
-      for (; !uses->empty() && delta->used.size() < wire::kUsesMax; uses->pop_front()) {
+      for (; !uses->empty() && delta->used.size() < wire::kAccessedBlocksMax; uses->pop_front()) {
         const Use& use = uses->front();
         const Nanos age = clock_.age_of(use.stamp, now);
         if (age < delay) break;
@@ -61,15 +62,15 @@ class UseLog {
   }
 
  private:
-  static constexpr Nanos kPeriodsInAge = 8;
-  // kWaitingMax is the maximum length of each of the two queues, `used_` and `put_`.
-  static constexpr size_t kWaitingMax = size_t{1} << 18;
+  static constexpr Nanos kPeriodsPerEvictionAge = 8;
+  // kQueueLengthMax is the maximum length of each of the two queues, `used_` and `put_`.
+  static constexpr size_t kQueueLengthMax = size_t{1} << 18;
   void add(std::deque<Use>* uses, const Use& use) {
     turn_on();
     if (!is_on()) return;
     const std::lock_guard lock(mutex_);
     try {
-      if (uses->size() < kWaitingMax) return uses->push_back(use);
+      if (uses->size() < kQueueLengthMax) return uses->push_back(use);
     } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): lost_ reports the loss.
     }
     lost_ = true;

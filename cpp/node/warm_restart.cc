@@ -9,7 +9,7 @@ namespace {
 
 // Each thread restores about this many blocks per batch. The mutex is released between batches, so
 // that clients' remove requests do not wait for the whole restore.
-constexpr size_t kSettledAtOnce = 1024;
+constexpr size_t kBatchBlocksPerThread = 1024;
 
 }  // namespace
 
@@ -108,9 +108,9 @@ bool WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_
                                     lease);
 }
 
-bool WarmRestart::deal(std::span<Lane> lanes) {
+bool WarmRestart::distribute_batch(std::span<Lane> lanes) {
   for (Lane& lane : lanes) lane.clear();
-  const size_t end = std::min(slots_.size(), num_settled_ + kSettledAtOnce * lanes.size());
+  const size_t end = std::min(slots_.size(), num_settled_ + kBatchBlocksPerThread * lanes.size());
   if (num_settled_ == end) return false;
   for (ManifestBlock block; num_settled_ < end; ++num_settled_) {
     const Manifest::Cursor at = *next_block_;
@@ -149,9 +149,9 @@ void WarmRestart::settle_lane(const Lane& lane, bool commits) {
 
 uint64_t WarmRestart::settle(bool commits) {
   std::vector<Lane> lanes(copier_.threads());
-  for (Lane& lane : lanes) lane.reserve(kSettledAtOnce * lanes.size());
+  for (Lane& lane : lanes) lane.reserve(kBatchBlocksPerThread * lanes.size());
   std::unique_lock lock(mutex_);
-  while (pending() && deal(lanes)) {
+  while (pending() && distribute_batch(lanes)) {
     copier_.run(lanes.size(), !commits, [&](size_t i) { settle_lane(lanes[i], commits); });
     lock.unlock();
     std::this_thread::yield();

@@ -67,7 +67,7 @@ class WarmRestart {
   using Lane = std::vector<std::pair<Manifest::Cursor, SlotId>>;
   // Distributes the next batch of blocks among the threads. Returns false if no blocks were left.
   // REQUIRES: settle() holds mutex_ during this method and the next two.
-  bool deal(std::span<Lane> lanes);
+  bool distribute_batch(std::span<Lane> lanes);
   void settle_lane(const Lane& lane, bool commits);
   bool commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size, EntryRef* lease);
 

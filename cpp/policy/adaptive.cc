@@ -188,9 +188,11 @@ Ticks AdaptivePolicy::extend(BlockId parent, const Link& link) {
 
 void AdaptivePolicy::train() {
   const auto turns = static_cast<double>(new_turns_);
-  turn_blocks_ += (static_cast<double>(new_blocks_) - turns * turn_blocks_) / (turns + 256);
-  const double half_life = std::max(kHalfLifeTurns, static_cast<double>(num_kept_) / turn_blocks_);
-  model_.train(now_, kPriorTurns * turn_blocks_, std::exp2(-turns / half_life),
+  mean_prompt_blocks_ +=
+      (static_cast<double>(new_blocks_) - turns * mean_prompt_blocks_) / (turns + 256);
+  const double half_life =
+      std::max(kHalfLifeTurns, static_cast<double>(num_kept_) / mean_prompt_blocks_);
+  model_.train(now_, kPriorTurns * mean_prompt_blocks_, std::exp2(-turns / half_life),
                (now_ - horizon_) / 2);
   new_turns_ = new_blocks_ = new_evictions_ = 0;
 }

@@ -76,7 +76,7 @@ class AdaptivePolicy {
     bool is_leaf() const { return kept && !in_grace && num_children == 0; }
   };
   using Leaves = std::set<std::pair<Ticks, BlockId>>;
-  struct OfShare {
+  struct ShareState {
     // `leaves` groups the evictable blocks by the kind of prompt that last used them. A group may
     // be empty.
     std::map<Class, Leaves> leaves;
@@ -105,7 +105,7 @@ class AdaptivePolicy {
   std::optional<BlockId> worst_leaf(Share share);
 
   std::vector<Block> blocks_;  // This vector is indexed by BlockId.
-  std::map<Share, OfShare> shares_;
+  std::map<Share, ShareState> shares_;
   // Recent prompts are indexed by the hash of their last block.
   std::vector<Turn> turns_ = std::vector<Turn>(4096);
   Grace grace_{0};
@@ -117,7 +117,7 @@ class AdaptivePolicy {
   Ticks now_ = 0, horizon_ = 0;
   bool evicting_ = false;
   size_t num_kept_ = 0;
-  double turn_blocks_ = 1;  // Tracks the mean prompt length, in blocks.
+  double mean_prompt_blocks_ = 1;  // Tracks the mean prompt length, in blocks.
   size_t new_turns_ = 0, new_blocks_ = 0, new_evictions_ = 0;  // train() resets these counters.
 };
 

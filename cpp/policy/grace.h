@@ -23,10 +23,10 @@ namespace kvstore {
 
 class Grace {
  public:
-  static uint64_t prefix_max(uint64_t pool_size) { return pool_size / kPrefixShare; }
+  static uint64_t prefix_max(uint64_t pool_size) { return pool_size / kPrefixDivisor; }
   // `pool_size` has the same unit, bytes or blocks, as the sizes passed to commit().
-  explicit Grace(uint64_t pool_size) : share_(pool_size / kPoolShare) {}
-  void resize(uint64_t pool_size) { share_ = pool_size / kPoolShare; }
+  explicit Grace(uint64_t pool_size) : share_(pool_size / kPoolDivisor) {}
+  void resize(uint64_t pool_size) { share_ = pool_size / kPoolDivisor; }
 
   // Returns the sequence number that the next committed put will get.
   uint64_t next() const { return first_ + puts_.size() - 1; }
@@ -67,7 +67,8 @@ class Grace {
   }
 
  private:
-  static constexpr uint64_t kPoolShare = 32, kPrefixShare = 16, kSeconds = 3, kSecond = 1'000'000;
+  static constexpr uint64_t kPoolDivisor = 32, kPrefixDivisor = 16, kSeconds = 3,
+                            kSecond = 1'000'000;
   struct Put {
     // `batch` is the time at which this put was committed, in microseconds. Until then, it holds
     // the time of the previous commit.

@@ -74,7 +74,7 @@ void Plan::classify(std::span<const BlockId> ids, bool retain) {
 // engine rank may look up the same prompt, and those duplicates must not count as reuse.
 bool Plan::is_repeat(const BlockKey& end, Nanos time) {
   const uint64_t name = name_of(end);
-  auto& [last_name, last_time] = ends_[name % ends_.size()];
+  auto& [last_name, last_time] = recent_lookups_[name % recent_lookups_.size()];
   const bool same = std::exchange(last_name, name) == name;
   if (const Nanos pause = time - std::exchange(last_time, time); same && pause < kRepeatWithin)
     return true;
@@ -212,7 +212,7 @@ void Plan::scrub() {
   }
 }
 
-bool Plan::wants_too_many(AdaptivePolicy::Share number) {
+bool Plan::needs_victim(AdaptivePolicy::Share number) {
   const Share& share = shares_[number];
   const double ahead = std::lerp(kDramAhead, kSsdAhead, room_.ssd_share) + share.shortfall;
   return static_cast<double>(policy_.size(number)) >
@@ -222,7 +222,7 @@ bool Plan::wants_too_many(AdaptivePolicy::Share number) {
 std::optional<BlockKey> Plan::evict_one() {
   const auto victim_of = [&](AdaptivePolicy::Share number) {
     last_share_ = number;
-    return wants_too_many(number) ? policy_.victim(number) : std::nullopt;
+    return needs_victim(number) ? policy_.victim(number) : std::nullopt;
   };
   std::optional<BlockId> victim = victim_of(last_share_);
   for (auto at = shares_.begin(); !victim && at != shares_.end(); ++at)

@@ -107,7 +107,7 @@ class Plan {
   AdaptivePolicy::Share share_of(Tenant tenant) const { return is_at_quota(tenant) ? tenant : 0; }
   AdaptivePolicy::Share largest_share() const;
   size_t capacity_of(const Share& share) const { return share.num_held + room_.free_blocks; }
-  bool wants_too_many(AdaptivePolicy::Share number);
+  bool needs_victim(AdaptivePolicy::Share number);
   void note_loss(AdaptivePolicy::Share number, bool retain);
   bool is_repeat(const BlockKey& end, Nanos time);
   void count_hits(std::span<const Link> links, size_t skip, Tenant tenant, bool needs_tail);
@@ -130,9 +130,10 @@ class Plan {
   std::set<Tenant> at_quota_;
   // `last_share_` is the partition of the cache in which evict_one() last looked for a victim.
   AdaptivePolicy::Share last_share_ = 0;
-  // `ends_` is a small hash table for detecting repeated lookups of a prompt. It maps the hash of
-  // the prompt's last block to the time of the lookup. A collision overwrites the older entry.
-  std::vector<std::pair<uint64_t, Nanos>> ends_ = decltype(ends_)(1024);
+  // `recent_lookups_` is a small hash table for detecting repeated lookups of a prompt. It maps the
+  // hash of the prompt's last block to the time of the lookup. A collision overwrites the older
+  // entry.
+  std::vector<std::pair<uint64_t, Nanos>> recent_lookups_ = decltype(recent_lookups_)(1024);
   Ticks now_ = 0;
   size_t scrubbed_ = 0;
 };

@@ -40,7 +40,7 @@ Policy::Anchor* Policy::anchor_of(Stamp stamp) {
 
 // Finds where to insert a block into a list that is sorted by access time. Returns the id of the
 // next newer block, or kNone if there is none.
-uint32_t Policy::place_before(const List& list, Stamp wanted) const {
+uint32_t Policy::find_newer_neighbor(const List& list, Stamp wanted) const {
   const auto at = [this](uint32_t id) { return order(nodes_[id].stamp); };
   if (list.newest == kNone || at(list.newest) <= wanted) return kNone;
   if (at(list.oldest) >= wanted) return list.oldest;
@@ -70,19 +70,19 @@ void Policy::insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t nam
   if (depth_of(stamp) >= kAnchoredDepthMin) anchors_.resize(kAnchors);
   const bool two = rule_.kind == PolicyKind::kTwoQueues;
   // If a block is stored again soon after its eviction, the 2q policy treats it as reused.
-  list_numbers_[id] = two && (came_back(name) || returns) ? 1 : 0;
+  list_numbers_[id] = two && (take_ghost(name) || returns) ? 1 : 0;
   put_back(id, size_class, stamp, false);
 }
 
 void Policy::put_back(uint32_t id, SizeClass size_class, Stamp stamp, bool used) {
-  if (rises(id, used)) ++list_numbers_[id];
+  if (moves_to_next_list(id, used)) ++list_numbers_[id];
   List& list = list_of(id, size_class);
   if (Anchor* const anchor = anchor_of(stamp)) {
     if (anchor->list == &list && (nodes_[anchor->id].stamp ^ stamp) >> kDepthBits == 0)
       list.hint = anchor->id;
     *anchor = {id, &list};
   }
-  const uint32_t newer = place_before(list, order(stamp));
+  const uint32_t newer = find_newer_neighbor(list, order(stamp));
   const uint32_t older = newer == kNone ? list.newest : nodes_[newer].older;
   nodes_[id] = {stamp, newer, older};
   (newer == kNone ? list.newest : nodes_[newer].older) = id;
@@ -93,7 +93,7 @@ void Policy::put_back(uint32_t id, SizeClass size_class, Stamp stamp, bool used)
 }
 
 void Policy::touch(uint32_t id, SizeClass size_class, Stamp stamp, bool used) {
-  if (stamp <= nodes_[id].stamp && !rises(id, used)) return;
+  if (stamp <= nodes_[id].stamp && !moves_to_next_list(id, used)) return;
   erase(id, size_class);
   put_back(id, size_class, std::max(stamp, nodes_[id].stamp), used);
 }
@@ -134,7 +134,7 @@ void Policy::evicted(uint32_t id, uint64_t name) {
   }
 }
 
-bool Policy::came_back(uint64_t name) {
+bool Policy::take_ghost(uint64_t name) {
   const auto at = gone_.find(name);
   if (at == gone_.end()) return false;
   const bool soon = at->second > rule_.forgotten_.load(std::memory_order_relaxed);

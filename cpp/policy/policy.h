@@ -41,13 +41,13 @@ inline constexpr Stamp kNoStamp = UINT64_MAX;
 // The length_aware policy makes a prompt's later blocks look older, so that they are evicted
 // sooner. Age is counted in requests: block 1 gets 100 added to its age, block 2 gets 200, and so
 // on.
-inline constexpr uint64_t kBatchesPerBlock = 100;
-// This constant replaces kBatchesPerBlock in a cluster, where the LRU clock counts microseconds
+inline constexpr uint64_t kAgePenaltyRequests = 100;
+// This constant replaces kAgePenaltyRequests in a cluster, where the LRU clock counts microseconds
 // instead of requests.
-inline constexpr uint64_t kClockedBatchesPerBlock = 100'000;
+inline constexpr uint64_t kAgePenaltyMicros = 100'000;
 // The length_aware policy backdates access times. The LRU clock starts at this high value so that
 // those times cannot go below zero.
-inline constexpr uint64_t kFirstBatch = kBatchesPerBlock << kDepthBits;
+inline constexpr uint64_t kFirstBatch = kAgePenaltyRequests << kDepthBits;
 
 enum class PolicyKind : uint8_t { kLru, kTwoQueues, kLfu, kLengthAware, kAdaptive };
 inline constexpr std::string_view kPolicies[] = {"lru", "2q", "lfu", "length_aware", "adaptive"};
@@ -56,7 +56,7 @@ inline constexpr std::string_view kPolicies[] = {"lru", "2q", "lfu", "length_awa
 // settings and counters that they share. It is thread-safe.
 class PolicyRule {
  public:
-  explicit PolicyRule(PolicyKind of, uint64_t aging = kBatchesPerBlock, bool has_plan = false)
+  explicit PolicyRule(PolicyKind of, uint64_t aging = kAgePenaltyRequests, bool has_plan = false)
       : kind(of), batches_per_block(aging), planned(has_plan) {}
   unsigned num_lists() const;
   // A policy may keep several lists of blocks. This returns the list to evict from first. If that
@@ -129,7 +129,7 @@ class Policy {
   }
   // Returns whether this access promotes the block, for example from 2q's "new" list to its
   // "reused" list.
-  bool rises(uint32_t id, bool used) const {
+  bool moves_to_next_list(uint32_t id, bool used) const {
     return used && list_numbers_[id] + 1U < num_lists_ && !rule_.planned;
   }
   // A block that is appended to a prompt inherits the prompt's old access time, so it belongs deep
@@ -141,9 +141,9 @@ class Policy {
   };
   Anchor* anchor_of(Stamp stamp);
   Stamp order(Stamp stamp) const;  // Returns the sort key for a last-access time.
-  uint32_t place_before(const List& list, Stamp order) const;
+  uint32_t find_newer_neighbor(const List& list, Stamp order) const;
   void count(uint32_t id, SizeClass size_class, int change);
-  bool came_back(uint64_t name);
+  bool take_ghost(uint64_t name);
 
   PolicyRule& rule_;
   const unsigned num_lists_;

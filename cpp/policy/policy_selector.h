@@ -29,11 +29,11 @@ class PolicySelector {
     // The adaptive policy can look better than it is, because a bad eviction causes a miss only
     // much later. `due` is a penalty that makes up for this, in hits per new block.
     const double due =
-        std::clamp(kDueShare * recent_.gained / (recent_.never_seen + 1), 0.0, kDueMax);
+        std::clamp(kPenaltyFraction * recent_.gained / (recent_.never_seen + 1), 0.0, kPenaltyMax);
     const double evidence = is_active_ ? due * prompt.never_seen - surplus : surplus;
     blocks_ = std::max(0.0, blocks_ + evidence);
     prompts_ = blocks_ == 0 ? 0 : std::max(0.0, prompts_ + evidence / prompt.asked);
-    if (blocks_ < kEnoughShare * capacity || prompts_ < kEnoughPrompts) return;
+    if (blocks_ < kSwitchLeadFraction * capacity || prompts_ < kSwitchLeadPrompts) return;
     is_active_ = !is_active_;
     blocks_ = prompts_ = 0;
   }
@@ -43,8 +43,8 @@ class PolicySelector {
  private:
   // A policy takes over once it has enough extra hits. They must add up to at least 1/16 of the
   // cache's capacity, and to at least four whole prompts.
-  static constexpr double kEnoughShare = 1.0 / 16, kEnoughPrompts = 4;
-  static constexpr double kGainMin = 0.005, kDueShare = 0.25, kDueMax = 0.5;
+  static constexpr double kSwitchLeadFraction = 1.0 / 16, kSwitchLeadPrompts = 4;
+  static constexpr double kGainMin = 0.005, kPenaltyFraction = 0.25, kPenaltyMax = 0.5;
   // These constants set the window of `recent_`. The window spans at least 256 prompts, and at
   // least enough traffic to fill the cache four times.
   static constexpr double kRecentPrompts = 256, kRecentFills = 4;

@@ -10,10 +10,10 @@ namespace {
 
 // Blocks are counted in groups of similar age. Two groups merge once their ages are within about 6%
 // (1/16) of each other.
-constexpr Ticks kCohortShare = 16;
+constexpr Ticks kCohortMergeDivisor = 16;
 // A hash collision can make a new block look reused (ghosts.h). If fewer than 1 in 1000 blocks look
 // reused, the model assumes that there is no real reuse.
-constexpr double kNoiseShare = 1000;
+constexpr double kNoiseFloorDivisor = 1000;
 // This factor lowers an old block's score by 20% each time its age doubles. Blocks with similar
 // scores are then evicted in LRU order rather than at random.
 constexpr double kDiscountPerBin = 0.946;
@@ -23,7 +23,7 @@ constexpr unsigned kSmoothBins = 3;
 }  // namespace
 
 void ReuseModel::begin_wait(Class of, Ticks since, int64_t blocks) {
-  if (classes_[of] == nullptr) classes_[of] = std::make_unique<OneClass>();
+  if (classes_[of] == nullptr) classes_[of] = std::make_unique<ClassStats>();
   std::vector<Cohort>& cohorts = classes_[of]->cohorts;
   if (!cohorts.empty() && cohorts.back().blocks == 0) cohorts.pop_back();
   if (cohorts.empty() || cohorts.back().since < since) cohorts.push_back({since, 0});
@@ -42,7 +42,7 @@ void ReuseModel::join_wait(Class of, Ticks since, Ticks now) {
 
 void ReuseModel::end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool reused) {
   if (classes_[of] == nullptr) return;
-  OneClass& one = *classes_[of];
+  ClassStats& one = *classes_[of];
   const auto after = std::ranges::upper_bound(one.cohorts, since, {}, &Cohort::since);
   if (after == one.cohorts.begin()) return;
   std::prev(after)->blocks -= blocks;
@@ -52,7 +52,7 @@ void ReuseModel::end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool
 
 // Adds the idle time of a group of blocks to the statistics. Only the time since the last train()
 // is added.
-void ReuseModel::count_wait(OneClass& one, Ticks since, Ticks now, int64_t blocks) const {
+void ReuseModel::count_wait(ClassStats& one, Ticks since, Ticks now, int64_t blocks) const {
   const Ticks from = std::max(since, trained_at_) - since, to = now - since;
   const unsigned first = bin_of(from), last = bin_of(to);
   const auto weight = static_cast<double>(blocks);
@@ -63,7 +63,7 @@ void ReuseModel::count_wait(OneClass& one, Ticks since, Ticks now, int64_t block
 }
 
 // Adds each cohort's idle time to the age histogram, and merges cohorts of similar age.
-void ReuseModel::settle(OneClass& one, Ticks now) const {
+void ReuseModel::settle(ClassStats& one, Ticks now) const {
   size_t kept = 0;
   for (const Cohort cohort : one.cohorts) {
     if (cohort.blocks <= 0) continue;
@@ -71,7 +71,8 @@ void ReuseModel::settle(OneClass& one, Ticks now) const {
     // overestimate how often blocks are reused.
     count_wait(one, cohort.since, now, cohort.blocks);
     Cohort* const last = kept == 0 ? nullptr : &one.cohorts[kept - 1];
-    if (last != nullptr && (cohort.since - last->since) * kCohortShare < now - cohort.since) {
+    if (last != nullptr &&
+        (cohort.since - last->since) * kCohortMergeDivisor < now - cohort.since) {
       last->blocks += cohort.blocks;
     } else {
       one.cohorts[kept++] = cohort;
@@ -149,7 +150,8 @@ void ReuseModel::train(Ticks now, double prior_blocks, double keep, Ticks late) 
     all.add(one->counts);
   }
   trained_at_ = now;
-  const bool noise = std::reduce(all.reused.begin(), all.reused.end()) * kNoiseShare < num_waits_;
+  const bool noise =
+      std::reduce(all.reused.begin(), all.reused.end()) * kNoiseFloorDivisor < num_waits_;
   num_waits_ *= keep;
   const Bins pooled = noise ? Bins{} : all.rates({}, 1);
   pooled_density_ = densities(pooled, late);
@@ -164,7 +166,7 @@ void ReuseModel::train(Ticks now, double prior_blocks, double keep, Ticks late) 
     const Bins prior = group.rates(pooled, prior_blocks);
     for (unsigned of = first; of < end; ++of) {
       if (classes_[of] == nullptr) continue;
-      OneClass& one = *classes_[of];
+      ClassStats& one = *classes_[of];
       one.density = noise ? Densities{} : densities(one.counts.rates(prior, prior_blocks), late);
       one.trained = true;
       for (double& count : one.counts.reused) count *= keep;

@@ -76,7 +76,7 @@ class ReuseModel {
     Ticks since;
     int64_t blocks;
   };
-  struct OneClass {
+  struct ClassStats {
     std::vector<Cohort> cohorts;  // The oldest cohort comes first.
     Counts counts;
     // `crossing` is a histogram of the ages that idle blocks have passed through. Each bin stores
@@ -85,11 +85,11 @@ class ReuseModel {
     Densities density{};
     bool trained = false;
   };
-  void count_wait(OneClass& one, Ticks since, Ticks now, int64_t blocks) const;
-  void settle(OneClass& one, Ticks now) const;
+  void count_wait(ClassStats& one, Ticks since, Ticks now, int64_t blocks) const;
+  void settle(ClassStats& one, Ticks now) const;
   static Densities densities(const Bins& rates, Ticks late);
 
-  std::array<std::unique_ptr<OneClass>, kClasses> classes_;
+  std::array<std::unique_ptr<ClassStats>, kClasses> classes_;
   Densities pooled_density_{};
   // `num_waits_` counts block accesses. Each train() scales it down, so old accesses fade out.
   double num_waits_ = 0;

@@ -55,9 +55,8 @@ std::vector<BlockKey> keys_to_match(const py::buffer& keys, size_t skip, uint16_
   return wanted;
 }
 
-std::optional<Matched> match_or_not(const TransportChoice& choice,
-                                    const std::vector<BlockKey>& keys, size_t skip, uint16_t ranks,
-                                    bool throw_refusal) {
+std::optional<Matched> try_match(const TransportChoice& choice, const std::vector<BlockKey>& keys,
+                                 size_t skip, uint16_t ranks, bool throw_refusal) {
   try {
     Matched matched = choice.call([&](Transport& to) { return to.match(keys, skip, ranks); });
     choice.current().read_counts.matched(KeySpan(keys).subspan(skip), matched.blocks);
@@ -309,7 +308,7 @@ void Store::finish_close() {
   });
   // Free the transfers whose results were never collected, since they hold references to this
   // store. This step comes last because it may run Python finalizers.
-  if (finished_.load()) const auto uncollected = std::exchange(lent_, {});
+  if (finished_.load()) const auto uncollected = std::exchange(held_transfers_, {});
 }
 
 bool Store::inside_call() const {
@@ -376,7 +375,7 @@ py::object Store::match(const py::buffer& keys, size_t skip, uint16_t ranks) {
   const Call call(*this);
   const std::vector<BlockKey> wanted = keys_to_match(keys, skip, ranks);
   return to_python(
-      without_gil_if(!local_, [&] { return match_or_not(*choice_, wanted, skip, ranks, true); }));
+      without_gil_if(!local_, [&] { return try_match(*choice_, wanted, skip, ranks, true); }));
 }
 
 py::bytes Store::exists(const py::buffer& keys) {

@@ -28,7 +28,7 @@ namespace kvstore {
 inline constexpr uint64_t kShortCopyBytes = uint64_t{256} << 10;
 
 // A blocked call lets Python's signal handlers run at this interval.
-inline constexpr Nanos kSignalPause = 100 * kMillisecond;
+inline constexpr Nanos kSignalCheckInterval = 100 * kMillisecond;
 
 // Reacquires the GIL. Never returns if the interpreter is shutting down.
 inline void take_gil_back(PyThreadState* state) {
@@ -60,7 +60,7 @@ class Interruptible final : public Interrupt {
   friend void without_gil_if(bool condition, Work&& work);
   void begin(PyThreadState* state) {
     state_ = state;
-    next_ = monotonic_now() + kSignalPause / 4;
+    next_ = monotonic_now() + kSignalCheckInterval / 4;
   }
   void end() {
     state_ = nullptr;
@@ -125,7 +125,8 @@ template <class Done>
 bool wait_in_slices(Nanos deadline, Done&& done) {
   while (true) {
     const Nanos now = monotonic_now();
-    const Nanos until = deadline - now > kSignalPause ? now + kSignalPause : deadline;
+    const Nanos until =
+        deadline - now > kSignalCheckInterval ? now + kSignalCheckInterval : deadline;
     const bool is_done = without_gil_if(true, [&] { return done(until); });
     if (is_done || until >= deadline) return is_done;
     if (PyErr_CheckSignals() != 0) throw pybind11::error_already_set();
@@ -138,9 +139,8 @@ inline Nanos deadline_after(int64_t timeout_ns) { return later(monotonic_now(), 
 std::vector<BlockKey> keys_to_match(const pybind11::buffer& keys, size_t skip, uint16_t ranks);
 // Looks up a prefix. Returns nullopt if the server cannot be reached. The caller need not hold the
 // GIL.
-std::optional<Matched> match_or_not(const TransportChoice& choice,
-                                    const std::vector<BlockKey>& keys, size_t skip, uint16_t ranks,
-                                    bool throw_refusal);
+std::optional<Matched> try_match(const TransportChoice& choice, const std::vector<BlockKey>& keys,
+                                 size_t skip, uint16_t ranks, bool throw_refusal);
 // Converts the keys of a get. Raises InvalidArgument if the numbers of keys and buffers differ.
 std::vector<BlockKey> keys_to_get(const pybind11::buffer& keys, const Buffers& buffers);
 pybind11::bytes to_bytes(const std::vector<Status>& statuses);
@@ -320,7 +320,7 @@ class Store {
   std::shared_ptr<TransportChoice> choice_;
   // The GIL guards the next two fields. They must be declared before transfers_, so that the
   // buffers outlive the worker threads that use them.
-  std::unordered_map<uint64_t, Held> lent_;
+  std::unordered_map<uint64_t, Held> held_transfers_;
   std::vector<uint64_t> abandoned_;  // The caller will never collect the transfers with these ids.
   std::shared_ptr<Transfers> transfers_;
   std::atomic<uint32_t> calls_{0};

@@ -51,7 +51,7 @@ std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Tra
   }
   // Record the transfer before returning to Python, where a KeyboardInterrupt could make us lose
   // track of it.
-  lent_[transfer->id] = {transfer, std::move(buffers), owner};
+  held_transfers_[transfer->id] = {transfer, std::move(buffers), owner};
   owner.attr("_native") = transfer;
   return transfer;
 }
@@ -59,20 +59,20 @@ std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Tra
 // Stops tracking a transfer, and returns its Python objects. Freeing those objects may run
 // finalizers, so the caller must finish updating the store first.
 Store::Held Store::take_back(uint64_t id) {
-  const auto at = lent_.find(id);
-  if (at == lent_.end()) return {};
+  const auto at = held_transfers_.find(id);
+  if (at == held_transfers_.end()) return {};
   Held lent = std::move(at->second);
-  lent_.erase(at);
+  held_transfers_.erase(at);
   return lent;
 }
 
 std::vector<Store::Held> Store::take_back_abandoned() {
   std::vector<Held> gone;
   std::erase_if(abandoned_, [&](uint64_t id) {
-    const auto at = lent_.find(id);
-    if (at != lent_.end() && !at->second.transfer->done.load()) return false;
+    const auto at = held_transfers_.find(id);
+    if (at != held_transfers_.end() && !at->second.transfer->done.load()) return false;
     // Mark the finished transfer as collected, so that drain() does not return it.
-    if (at != lent_.end()) transfers_->wait(*at->second.transfer, 0);
+    if (at != held_transfers_.end()) transfers_->wait(*at->second.transfer, 0);
     gone.push_back(take_back(id));
     return true;
   });
@@ -137,10 +137,8 @@ std::shared_ptr<Transfer> Store::match_async(const py::buffer& keys, size_t skip
                                              const py::object& owner) {
   const Call call(*this);
   return submit(
-      [store = choice_, wanted = keys_to_match(keys, skip, ranks), skip,
-       ranks](Transfer& transfer) {
-        transfer.matched = match_or_not(*store, wanted, skip, ranks, false);
-      },
+      [store = choice_, wanted = keys_to_match(keys, skip, ranks), skip, ranks](
+          Transfer& transfer) { transfer.matched = try_match(*store, wanted, skip, ranks, false); },
       Kind::kMatch, nullptr, owner);
 }
 

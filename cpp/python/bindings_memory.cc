@@ -64,7 +64,7 @@ class BlockReader {
   void add_run(StridedRun run, const Place& place);
   void end_block(size_t block);
 
-  void cut_rows();
+  void reshape_into_blocks();
   void check_count(size_t given) const;
   void check_bytes(uint64_t bytes, size_t block) const;
 
@@ -85,7 +85,7 @@ bool BlockReader::read_array(py::handle object) {
     raise_error("InvalidArgument", reader_.describe({}) + " has no axis that counts blocks");
   }
   const auto given = static_cast<size_t>(view_.shape[0]);
-  if (view_.dims == 1 && given != rules_.num_blocks) cut_rows();
+  if (view_.dims == 1 && given != rules_.num_blocks) reshape_into_blocks();
   check_count(static_cast<size_t>(view_.shape[0]));
   if (rules_.num_blocks == 0) return false;
 
@@ -115,7 +115,7 @@ bool BlockReader::read_array(py::handle object) {
 
 // The caller passed all its blocks in one flat array. This function reshapes view_ to have one row
 // per block. It does nothing if the block size cannot be determined.
-void BlockReader::cut_rows() {
+void BlockReader::reshape_into_blocks() {
   const size_t num_blocks = rules_.num_blocks;
   const uint64_t total = static_cast<uint64_t>(view_.shape[0]) * view_.item_bytes;
   if (num_blocks == 0 || (!rules_.block_bytes && num_blocks > 1)) return;

@@ -66,7 +66,8 @@ class Pages {
   size_t num_pages_ = 0;
   // page_stride_ is the distance between pages in bytes. A negative stride uses two's complement.
   uint64_t page_stride_ = 0;
-  uintptr_t mark_ = 0;  // mark_ is the address of page 0 in the engine's first array.
+  uintptr_t first_page_address_ =
+      0;  // first_page_address_ is the address of page 0 in the engine's first array.
   std::shared_ptr<BlockMemory::Runs> runs_ = std::make_shared<BlockMemory::Runs>();
   BlockMemory first_page_;
 };
@@ -105,8 +106,8 @@ void Pages::add(const ArrayView& view, const std::string& name) {
   const auto count = view.dims == 0 ? 0 : static_cast<size_t>(view.shape[0]);
   if (count == 0) raise_error("InvalidArgument", name + " has no pages on its first axis");
   const auto stride = static_cast<uint64_t>(view.strides[0]);
-  if (mark_ == 0) {
-    mark_ = view.data;
+  if (first_page_address_ == 0) {
+    first_page_address_ = view.data;
     num_pages_ = count;
     page_stride_ = stride;
   }
@@ -150,7 +151,7 @@ std::shared_ptr<Buffers> Pages::buffers(const py::object& self, const py::array_
   for (py::ssize_t i = 0; i < numbers.shape(0); ++i) {
     const auto number = static_cast<uint64_t>(numbers(i));
     blocks.push_back(paged.page(number));
-    marks.emplace_back(paged.mark_ + number * paged.page_stride_, 1);
+    marks.emplace_back(paged.first_page_address_ + number * paged.page_stride_, 1);
   }
   return std::make_shared<Buffers>(std::move(blocks), std::move(marks),
                                    paged.on_device_.record_event(ordered), self);

@@ -133,13 +133,14 @@ class Leases {
     }
     const Lent lent(*call.choice(), buffers, true);
     const auto fetch = [&](size_t from, const auto& targets, const CallLimits& limits) {
-      return maker_.read(*batch, first + from, targets, range, limits);
+      return lease_transport_.read(*batch, first + from, targets, range, limits);
     };
     const GetOutcome outcome = without_gil_if(store_->should_release_gil(buffers), [&] {
-      return fill_blocks(maker_, blocks, buffers.device(), store_->limits_for(timeout_ns), fetch);
+      return fill_blocks(lease_transport_, blocks, buffers.device(), store_->limits_for(timeout_ns),
+                         fetch);
     });
     if (!outcome.too_small) {
-      maker_.read_counts.read_leased(
+      lease_transport_.read_counts.read_leased(
           &awaited_, first,
           outcome.revoked ? std::vector(blocks.size(), Status::kMiss) : outcome.statuses);
     }
@@ -159,7 +160,7 @@ class Leases {
     if (hold_ == nullptr) {
       const bool view_granted = without_gil_if(store_->should_release_gil(0), [&] {
         const std::lock_guard lock(view_mutex_);
-        return maker_.make_view(*batch);
+        return lease_transport_.make_view(*batch);
       });
       const std::string transport = store_->transport_name();
       if (!view_granted && (transport == "tcp" || transport == "ucx")) {
@@ -185,13 +186,13 @@ class Leases {
       // released.
       open_batch();
       if (hold_ == nullptr)
-        hold_ =
-            std::make_shared<ViewHold>(ViewHold{{call.choice(), &maker_}, batch, store_->pid()});
+        hold_ = std::make_shared<ViewHold>(
+            ViewHold{{call.choice(), &lease_transport_}, batch, store_->pid()});
     }
     py::list blocks;
     for (size_t i = 0; i < batch->items.size(); ++i) {
       py::list extents;
-      for (const std::span<uint8_t> piece : maker_.view(*batch, i)) {
+      for (const std::span<uint8_t> piece : lease_transport_.view(*batch, i)) {
         extents.append(make_view(hold_, piece.data(), piece.size()));
       }
       blocks.append(std::move(extents));
@@ -202,14 +203,14 @@ class Leases {
   py::bytes verify() {
     const Store::Call call(*store_);
     const auto batch = open_batch();
-    return to_bytes(without_gil_if(true, [&] { return maker_.verify(*batch); }));
+    return to_bytes(without_gil_if(true, [&] { return lease_transport_.verify(*batch); }));
   }
 
   py::bytes ticket() {
     const Store::Call call(*store_);
     const auto batch = open_batch();
-    const Id ticket =
-        without_gil_if(store_->should_release_gil(0), [&] { return maker_.ticket(*batch); });
+    const Id ticket = without_gil_if(store_->should_release_gil(0),
+                                     [&] { return lease_transport_.ticket(*batch); });
     return {reinterpret_cast<const char*>(&ticket), sizeof ticket};
   }
 
@@ -247,7 +248,7 @@ class Leases {
   std::shared_ptr<Transport> transport_;  // transport_ is null once the lease has been released.
   // This refers to the same object as transport_, and is valid while the store is open. Methods use
   // it because release() may reset transport_ from another thread.
-  Transport& maker_ = *transport_;
+  Transport& lease_transport_ = *transport_;
   std::shared_ptr<LeaseBatch> batch_;  // batch_ holds the leased blocks until release() is called.
   std::vector<uint64_t> lengths_;
   // The client counts how many cache hits later fail to load. These flags prevent it from counting

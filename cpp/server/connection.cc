@@ -22,7 +22,7 @@ constexpr uint64_t kFlushBytes = uint64_t{4} << 20;
 constexpr uint64_t kTurnBytes = uint64_t{8} << 20;
 // Each message counts as this many extra bytes of work, so that a flood of small messages cannot
 // starve other connections.
-constexpr uint64_t kMessageTurn = uint64_t{64} << 10;
+constexpr uint64_t kMessageCostBytes = uint64_t{64} << 10;
 constexpr size_t kVectorPiecesMax = 1024;
 constexpr size_t kLoansMax = 16;
 // An empty input buffer is freed if it is larger than this.
@@ -62,7 +62,7 @@ Connection::~Connection() {
   // If we are closing because of a shutdown or an expired token, keep the client's leases. The
   // client may still be reading those blocks.
   if (unheard_ && !stopping_ && expired_at_ == kNever) unheard_();
-  if (stage_ == Stage::kProof && !sending_ && !ended_here_ && !stopping_)
+  if (stage_ == Stage::kProof && !sending_ && !closed_by_server_ && !stopping_)
     log_unfinished_handshake();
   if (peer_ == nullptr) return;
   peer_->connections.fetch_sub(1);
@@ -130,18 +130,19 @@ bool Connection::idle() const {
 void Connection::expect_progress(Nanos now, uint64_t bytes) {
   // The whole handshake has one fixed deadline, so do not extend it for each message.
   if (stage_ != Stage::kReady) return;
-  still_ = now + parts_.stall;
-  deadline_ = still_ + static_cast<Nanos>(bytes / kSlowestBytesPerSecond) * 1000 * kMillisecond;
+  stall_deadline_ = now + parts_.stall;
+  deadline_ =
+      stall_deadline_ + static_cast<Nanos>(bytes / kSlowestBytesPerSecond) * 1000 * kMillisecond;
 }
 
-void Connection::has_moved() {
-  if (still_ != kNever) still_ = now_ + parts_.stall;
+void Connection::extend_stall_deadline() {
+  if (stall_deadline_ != kNever) stall_deadline_ = now_ + parts_.stall;
 }
 
-void Connection::at_rest() {
+void Connection::clear_deadlines() {
   if (stage_ != Stage::kReady) return;
   deadline_ = kNever;
-  still_ = kNever;
+  stall_deadline_ = kNever;
 }
 
 bool Connection::advance(Nanos now) {
@@ -172,10 +173,11 @@ bool Connection::advance(Nanos now) {
 }
 
 bool Connection::tick(Nanos now) {
-  if (now >= std::min({deadline_, still_, loans_.empty() ? kNever : loans_.front().deadline})) {
+  if (now >=
+      std::min({deadline_, stall_deadline_, loans_.empty() ? kNever : loans_.front().deadline})) {
     parts_.counters.stalled.fetch_add(1);
     parts_.log_event("warning", "connection stalled", named(""));
-    ended_here_ = true;
+    closed_by_server_ = true;
     return false;
   }
   if (token_expired(now) && (idle() || now - expired_at_ > timing.server.token_grace)) return false;
@@ -211,7 +213,7 @@ Connection::Step Connection::receive(uint64_t* turn) {
   if (moved.kind == Moved::kOver) return Step::kOver;
   count_in(moved.bytes);
   *turn -= std::min<uint64_t>(*turn, moved.bytes);
-  has_moved();
+  extend_stall_deadline();
   // A client without failover sends nothing while it waits for a reply. Any input from such a
   // client therefore proves that our last reply arrived.
   if (!may_fail_over_) unheard_ = nullptr;
@@ -256,10 +258,10 @@ Connection::Step Connection::take_message(Nanos now, uint64_t* turn) {
   wire::FrameHeader header = *header_;
   header.version = version_;
   header_.reset();
-  at_rest();
+  clear_deadlines();
   handle(header, waiting().subspan(wire::kHeaderBytes, header.body_bytes), now);
   use(whole);
-  *turn -= std::min(*turn, kMessageTurn);
+  *turn -= std::min(*turn, kMessageCostBytes);
   return Step::kOn;
 }
 
@@ -289,14 +291,14 @@ Connection::Step Connection::fill(uint64_t* turn) {
     if (moved.kind == Moved::kNothing) return Step::kWait;
     if (moved.kind == Moved::kOver) return Step::kOver;
     count_in(moved.bytes);
-    has_moved();
+    extend_stall_deadline();
     cursor_->advance(moved.bytes);
     *turn -= std::min<uint64_t>(*turn, moved.bytes);
   }
   Sink sink = std::move(*sink_);
   sink_.reset();
   cursor_.reset();
-  at_rest();
+  clear_deadlines();
   note_served();
   take(sink.full(), 0, now_);
   return Step::kOn;
@@ -407,7 +409,8 @@ void Connection::handle_proof(std::span<const uint8_t> body) {
     refuse_as(wire::Why::kNamespace, "invalid namespace record, digest or part size in Hello");
     return;
   }
-  if (!hello_.tenant.empty() && (hello_.record != wire::kRecordOfTools || !hello_.digest.empty()) &&
+  if (!hello_.tenant.empty() &&
+      (hello_.record != wire::kAdminToolRecord || !hello_.digest.empty()) &&
       wire::label_in(hello_.record).tenant != hello_.tenant) {
     refuse_as(wire::Why::kToken, "this token opens only namespaces of the tenant " + hello_.tenant +
                                      "; give the spec that tenant");
@@ -443,7 +446,7 @@ void Connection::welcome(PeerProcess process, bool maps_memory) {
   peer_->trails.opened(id_);
   answer_by_own_nic(fd());
   stage_ = Stage::kReady;
-  at_rest();
+  clear_deadlines();
   std::vector<int> descriptors = peer_->service->welcome(&welcome);
   welcome.session = peer_->id;
   welcome.epoch = parts_.epoch;
@@ -515,7 +518,7 @@ void Connection::take(Outcome outcome, uint64_t payload_bytes, Nanos now) {
 void Connection::refuse_as(wire::Why why, const std::string& message) {
   parts_.counters.refused.fetch_add(1);
   parts_.log_event("warning", "connection refused", named(message));
-  ended_here_ = true;
+  closed_by_server_ = true;
   header_.reset();
   send(refuse(why, message));
 }
@@ -562,8 +565,9 @@ Moved Connection::send_next() {
         {const_cast<uint8_t*>(reply.body.data()) + of_body, reply.body.size() - of_body});
   if (reply.file >= 0 && pieces.empty()) {
     const auto piece = reply.payload[out.piece].subspan(out.used);
-    return lend_some(socket_.fd(), reply.file, static_cast<uint64_t>(piece.data() - reply.mapped),
-                     std::min<uint64_t>(piece.size(), kFlushBytes));
+    return sendfile_some(socket_.fd(), reply.file,
+                         static_cast<uint64_t>(piece.data() - reply.mapped),
+                         std::min<uint64_t>(piece.size(), kFlushBytes));
   }
   uint64_t asked = 0;
   for (size_t at = out.piece, used = out.used; reply.file < 0 && at < reply.payload.size();
@@ -586,7 +590,7 @@ Connection::Step Connection::flush(uint64_t* turn) {
     if (moved.kind == Moved::kOver) return Step::kOver;
     out.descriptors.clear();
     count_out(moved.bytes);
-    has_moved();
+    extend_stall_deadline();
     *turn -= std::min<uint64_t>(*turn, moved.bytes);
     uint64_t rest = moved.bytes;
     const uint64_t head_bytes = std::min<uint64_t>(rest, head - out.head);
@@ -613,7 +617,7 @@ Connection::Step Connection::flush(uint64_t* turn) {
   }
   unheard_ = std::move(out.reply.unheard);
   sending_.reset();
-  at_rest();
+  clear_deadlines();
   return closes ? Step::kOver : Step::kOn;
 }
 

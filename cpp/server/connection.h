@@ -128,8 +128,8 @@ class Connection {
   LogFields named(const std::string& why) const;
   void refuse_as(wire::Why why, const std::string& message);
   void expect_progress(Nanos now, uint64_t bytes);
-  void has_moved();
-  void at_rest();
+  void extend_stall_deadline();
+  void clear_deadlines();
   // Most of the methods below serve network failover, and are defined in connection_paths.cc.
   void count_in(uint64_t bytes);
   void count_out(uint64_t bytes);
@@ -154,12 +154,12 @@ class Connection {
   // the client's token must be checked again.
   uint64_t credentials_seen_ = 0;
   Nanos expired_at_ = kNever;
-  // ended_here_ is true if the server ended the connection because of a refusal or a timeout.
-  bool ended_here_ = false;
+  // closed_by_server_ is true if the server ended the connection because of a refusal or a timeout.
+  bool closed_by_server_ = false;
   Stage stage_ = Stage::kHello;
   Nanos deadline_;  // The handshake or the current message must be complete by this time.
-  // still_ is the deadline for sending or receiving the next byte of the current message.
-  Nanos still_ = kNever;
+  // stall_deadline_ is the deadline for sending or receiving the next byte of the current message.
+  Nanos stall_deadline_ = kNever;
   Nanos now_ = 0;  // now_ is the time at which the current advance() began.
   bool stopping_ = false;
   bool control_ = false;

@@ -14,7 +14,7 @@ namespace {
 
 constexpr uint64_t kPieceFramesMax = (uint64_t{1} << 30) / kFrameBytes;
 constexpr uint64_t kPiecesFew = 16;
-constexpr std::chrono::milliseconds kLookAtPool{5};
+constexpr std::chrono::milliseconds kPoolPollInterval{5};
 
 // Returns the size of the pieces in which the pool is registered for RDMA. A piece is normally at
 // most 1 GiB. A huge pool needs larger pieces, because the protocol allows only 4,096 of them.
@@ -25,7 +25,7 @@ uint64_t piece_bytes_of(uint64_t frames) {
 }
 
 template <class Result>
-const Result* if_made(const std::shared_future<Result>& future) {
+const Result* result_if_ready(const std::shared_future<Result>& future) {
   const bool made =
       future.valid() && future.wait_for(std::chrono::seconds(0)) == std::future_status::ready;
   return made ? &future.get() : nullptr;
@@ -34,9 +34,9 @@ const Result* if_made(const std::shared_future<Result>& future) {
 // Starts make() on a background thread, unless it was started before. Returns its result, or null
 // if it is still running.
 template <class Result, class Make>
-const Result* when_made(std::shared_future<Result>& future, Make make) {
+const Result* start_or_poll(std::shared_future<Result>& future, Make make) {
   if (!future.valid()) future = std::async(std::launch::async, std::move(make));
-  return if_made(future);
+  return result_if_ready(future);
 }
 
 std::string advice_on_locking(uint64_t pool_bytes) {
@@ -68,18 +68,19 @@ Exposure::Exposure(std::shared_ptr<Node> node, Fabrics nics)
     : node_(std::move(node)),
       nics_(std::move(nics)),
       piece_bytes_(piece_bytes_of(node_->segment().num_frames())),
-      ports_(nics_.size() + 1) {}
+      registrations_(nics_.size() + 1) {}
 
 Exposure::~Exposure() {
   ending_.store(true);
-  ports_.clear();  // This blocks until the threads that register memory for RDMA have finished.
+  registrations_
+      .clear();  // This blocks until the threads that register memory for RDMA have finished.
   for (const auto& nic : nics_) nic->has_pool.store(false);
 }
 
 std::shared_ptr<Fabric> Exposure::fabric(uint8_t nic) {
   if (nic < nics_.size()) return nics_[nic];
   const std::lock_guard lock(mutex_);
-  const Opened* const general = if_made(general_);
+  const Opened* const general = result_if_ready(general_);
   return general == nullptr ? nullptr : general->fabric;
 }
 
@@ -90,9 +91,9 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
   reached.piece_bytes = piece_bytes_;
   bool registering = false;
   // This lambda adds the RDMA remote keys of one NIC to the reply.
-  const auto add_keys = [&](Port& port, const std::shared_ptr<Fabric>& fabric) {
-    const Regions* const regions = when_made(in_pieces ? port.pieces : port.whole,
-                                             [=, this] { return lend(*fabric, in_pieces); });
+  const auto add_keys = [&](NicRegistration& port, const std::shared_ptr<Fabric>& fabric) {
+    const Regions* const regions = start_or_poll(in_pieces ? port.pieces : port.whole,
+                                                 [=, this] { return lend(*fabric, in_pieces); });
     registering |= regions == nullptr;
     std::vector<std::string>& keys = reached.pieces.emplace_back().keys;
     for (size_t i = 0; regions != nullptr && i < regions->size(); ++i)
@@ -102,9 +103,10 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
   };
   if (by_nic && !nics_.empty()) {
     for (size_t i = 0; i < nics_.size(); ++i)
-      reached.nics.push_back({nics_[i]->nic(), nics_[i]->address(), add_keys(ports_[i], nics_[i])});
+      reached.nics.push_back(
+          {nics_[i]->nic(), nics_[i]->address(), add_keys(registrations_[i], nics_[i])});
   } else {
-    const Opened* const general = when_made(general_, [] {
+    const Opened* const general = start_or_poll(general_, [] {
       Opened opened;
       opened.fabric = Fabric::open(&opened.why);
       return opened;
@@ -113,7 +115,7 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
     reached.why = general->why;
     if (general->fabric == nullptr) return reached;
     reached.address = general->fabric->address();
-    reached.key = add_keys(ports_.back(), general->fabric);
+    reached.key = add_keys(registrations_.back(), general->fabric);
   }
   // The remote keys are not available until the pool is registered. An old client must wait for
   // them. A newer client gets a reply without keys, and asks again later.
@@ -131,7 +133,7 @@ Exposure::Regions Exposure::lend(Fabric& fabric, bool in_pieces) const {
   // Wait until the node has allocated all pages of the pool. Registering the pool earlier would
   // allocate the missing pages, without regard to NUMA placement or memory pressure.
   while (node_->pool().capacity_bytes() < pool.size() && !ending_.load())
-    std::this_thread::sleep_for(kLookAtPool);
+    std::this_thread::sleep_for(kPoolPollInterval);
   const std::string who = fabric.nic().empty() ? "UCX" : "the NIC " + fabric.nic();
   const std::string what = in_pieces ? "the pool" : "the pool for clients before 0.4";
   const uint64_t step = in_pieces ? piece_bytes_ : pool.size();

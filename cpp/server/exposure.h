@@ -57,7 +57,7 @@ class Exposure {
   // This type lists the memory regions that are registered with one NIC. An empty list means that
   // registration failed.
   using Regions = std::vector<std::unique_ptr<Fabric::Region>>;
-  struct Port {
+  struct NicRegistration {
     std::shared_future<Regions> pieces, whole;
   };
   Exposure(std::shared_ptr<Node> node, Fabrics nics);
@@ -72,8 +72,9 @@ class Exposure {
   // This UCX context serves clients without RDMA, and kvstore 0.2 clients. It needs its own
   // registration of the pool, so a node with RDMA opens it only on demand.
   std::shared_future<Opened> general_;
-  // ports_[i] holds the memory registered with NIC i. An extra entry at the end is for general_.
-  std::vector<Port> ports_;
+  // registrations_[i] holds the memory registered with NIC i. An extra entry at the end is for
+  // general_.
+  std::vector<NicRegistration> registrations_;
 };
 
 }  // namespace kvstore

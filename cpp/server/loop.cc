@@ -19,7 +19,7 @@ constexpr int kEventsAtOnce = 64;
 // never busy-poll.
 constexpr Nanos kSpin = kMillisecond / 20;
 // A request that has to wait is retried at this interval, in milliseconds.
-constexpr int kParkedPause = 1;
+constexpr int kRetryIntervalMs = 1;
 // Epoll id 0 is the wake-up event, and the listeners' ids start at 1.
 constexpr uint64_t kWakeId = 0;
 // This is the first epoll id for watching client processes. The ids of connections start higher, at
@@ -179,7 +179,7 @@ void Loop::run() {
     spinning_ = count > 0 && now - began < kSpin;
     for (int i = 0; i < count; ++i) on_event(events[i].data.u64, events[i].events);
     advance_unfinished();
-    if (!parked_.empty() || now >= next_look_) tick(now);
+    if (!parked_.empty() || now >= next_deadline_check_) tick(now);
     if (stopping_seen_ && connections_.empty()) {
       const std::lock_guard lock(mutex_);
       emptied_by_stop_ = true;
@@ -203,9 +203,10 @@ void Loop::advance_unfinished() {
 
 int Loop::pause() const {
   if (!unfinished_.empty()) return 0;
-  if (!parked_.empty()) return kParkedPause;
+  if (!parked_.empty()) return kRetryIntervalMs;
   if (connections_.empty() && accept_again_ == 0) return -1;
-  return static_cast<int>(std::max<Nanos>(1, (next_look_ - monotonic_now()) / kMillisecond + 1));
+  return static_cast<int>(
+      std::max<Nanos>(1, (next_deadline_check_ - monotonic_now()) / kMillisecond + 1));
 }
 
 void Loop::on_event(uint64_t id, uint32_t events) {
@@ -265,8 +266,8 @@ void Loop::accept_all(Descriptor& listener) {
 
 void Loop::tick(Nanos now) {
   std::vector<uint64_t> ids(parked_.begin(), parked_.end());
-  if (now >= next_look_) {
-    next_look_ = now + timing.server.deadline_check;
+  if (now >= next_deadline_check_) {
+    next_deadline_check_ = now + timing.server.deadline_check;
     ids.clear();
     for (const auto& [id, served] : connections_) ids.push_back(id);
   }

@@ -75,7 +75,8 @@ class Loop {
   std::unordered_set<uint64_t> unfinished_;
   std::unordered_map<uint64_t, std::shared_ptr<Peer>> watched_;
   uint64_t next_watch_ = 0;
-  Nanos next_look_ = 0;  // The deadlines of all connections are next checked at this time.
+  Nanos next_deadline_check_ =
+      0;  // The deadlines of all connections are next checked at this time.
   // When file descriptors run out, the loop stops accepting connections until this time. The value
   // is normally zero.
   Nanos accept_again_ = 0;

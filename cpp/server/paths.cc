@@ -4,14 +4,14 @@ namespace kvstore {
 
 constexpr size_t kEndedKept = 32;
 
-void Trails::opened(uint64_t connection) {
+void ConnectionHistory::opened(uint64_t connection) {
   const std::lock_guard lock(mutex_);
   open_[connection] = std::nullopt;
 }
 
 // Records a closed connection's last request, if memory allows. A destructor calls this method, so
 // it must not throw.
-void Trails::ended(uint64_t connection, wire::Severed last) {
+void ConnectionHistory::ended(uint64_t connection, wire::Severed last) {
   const std::lock_guard lock(mutex_);
   if (open_.erase(connection) == 0) return;
   while (!ended_.empty() && (ended_.size() == kEndedKept ||
@@ -27,18 +27,18 @@ void Trails::ended(uint64_t connection, wire::Severed last) {
   }
 }
 
-void Trails::sever(const wire::Sever& message) {
+void ConnectionHistory::sever(const wire::Sever& message) {
   const std::lock_guard lock(mutex_);
   if (const auto at = open_.find(message.connection); at != open_.end()) at->second = message.heard;
 }
 
-std::optional<uint64_t> Trails::severed(uint64_t connection) const {
+std::optional<uint64_t> ConnectionHistory::severed(uint64_t connection) const {
   const std::lock_guard lock(mutex_);
   const auto at = open_.find(connection);
   return at == open_.end() ? std::nullopt : at->second;
 }
 
-std::optional<wire::Severed> Trails::outcome(uint64_t connection) const {
+std::optional<wire::Severed> ConnectionHistory::outcome(uint64_t connection) const {
   const std::lock_guard lock(mutex_);
   if (open_.contains(connection)) return std::nullopt;
   for (const auto& [id, last] : ended_) {

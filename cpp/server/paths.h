@@ -25,7 +25,7 @@ struct PathCounters {
 
 // This class tracks a session's open and recently closed connections. After a connection breaks, it
 // can tell the client whether the last request was served.
-class Trails {
+class ConnectionHistory {
  public:
   void opened(uint64_t connection);
   void ended(uint64_t connection, wire::Severed last);

@@ -27,7 +27,7 @@ wire::ListedSession describe(const Peer& peer, const wire::Hello& hello, const s
   listed.token_tenant = hello.tenant.substr(0, wire::kNameBytesShown);
   listed.label = wire::label_in(hello.record);
   listed.label.tenant = listed.label.tenant.substr(0, wire::kNameBytesShown);
-  listed.of_tool = hello.record == wire::kRecordOfTools;
+  listed.of_tool = hello.record == wire::kAdminToolRecord;
   listed.maps_memory = peer.maps_memory;
   listed.pid = static_cast<uint32_t>(peer.process.pid);
   listed.version = std::min(hello.version_max, wire::kVersionMax);
@@ -70,7 +70,7 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
     // The client has reconnected, so its old connection is dead. End the old session.
     if (same && !known->maps_memory) end(*known);
   }
-  if (!may_name(hello, digest)) {
+  if (!charge_tenant_limits(hello, digest)) {
     entered.refusal =
         "this tenant has reached the server's limit of 4096 namespaces a day or 32 sizes of parts";
     return entered;
@@ -91,7 +91,7 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
   return entered;
 }
 
-bool Peers::may_name(const wire::Hello& hello, const std::string& digest) {
+bool Peers::charge_tenant_limits(const wire::Hello& hello, const std::string& digest) {
   if (hello.tenant.empty()) return true;
   auto& [digests, part_sizes, since] = tenants_[hello.tenant];
   if (monotonic_now() - since > kNamespacesPeriod) digests.clear();

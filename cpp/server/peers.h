@@ -50,7 +50,7 @@ struct Peer {
   Nanos opened = 0;  // `opened` is the session's start time. It is constant after Peers::enter().
   // `control` is the control connection's id, or zero if it was lost. Peers::mutex_ guards it.
   uint64_t control = 0;
-  Trails trails;
+  ConnectionHistory trails;
   std::atomic<uint32_t> connections{0};
   // `over` becomes true when the session ends. The event loops then close its connections.
   std::atomic<bool> over{false};
@@ -89,7 +89,7 @@ class Peers {
 
   // This struct records which namespaces and checksum chunk sizes a tenant has used. The server
   // limits their number, so that one tenant cannot fill the server's fixed-size tables.
-  struct Names {
+  struct TenantNamespaces {
     std::set<std::string> digests;
     std::set<uint64_t> part_sizes;
     // A tenant's namespaces are counted per day. This is the time at which the current count began.
@@ -98,13 +98,13 @@ class Peers {
   // Counts a new client's namespace and checksum chunk size against its tenant's limits. Returns
   // false if a limit would be exceeded.
   // REQUIRES: mutex_ is held.
-  bool may_name(const wire::Hello& hello, const std::string& digest);
+  bool charge_tenant_limits(const wire::Hello& hello, const std::string& digest);
 
   const OpenService open_;
   mutable std::mutex mutex_;  // mutex_ guards the two maps below.
   // peers_ is keyed by the high 64 bits of the session id.
   std::unordered_map<uint64_t, std::shared_ptr<Peer>> peers_;
-  std::unordered_map<std::string, Names> tenants_;
+  std::unordered_map<std::string, TenantNamespaces> tenants_;
 };
 
 }  // namespace kvstore

@@ -45,7 +45,7 @@ inline Outcome on_another_thread(std::function<Outcome()> work) {
 std::shared_ptr<Reader> make_reader(std::shared_ptr<Exposure> node);
 // Returns true if the client reads the node's memory directly, by shared memory or RDMA. Such a
 // client must be told where each block is stored.
-bool sees_slots(const RequestContext& context);
+bool reads_pool_directly(const RequestContext& context);
 Outcome serve_reach(const RequestContext& context, const wire::Reach& message,
                     const Arrival& arrival);
 Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message);

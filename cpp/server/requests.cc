@@ -20,14 +20,14 @@ namespace {
 
 // Buffers smaller than this are copied into the socket, because that is faster than a zero-copy
 // send.
-constexpr uint64_t kLentPieceBytesMin = uint64_t{64} << 10;
+constexpr uint64_t kZeroCopyBytesMin = uint64_t{64} << 10;
 constexpr uint64_t kAnswerPartsMax = wire::kBodyBytesMax / 8;
 
 // ---- get: lookup → read → release --------------------------------------------------------------
 
 // Returns true if the blocks' checksums fit in one reply. They may not fit if, for example, a
 // request repeats one key many times.
-bool answerable(const LeaseBatch& leases) {
+bool checksums_fit_in_reply(const LeaseBatch& leases) {
   uint64_t parts = 0;
   for (const auto& item : leases.items) parts += item ? item->parts.size() : 0;
   return parts <= kAnswerPartsMax;
@@ -63,7 +63,7 @@ Reply leased(const RequestContext& context, const LeaseBatch& leases) {
     block.length = item->length;
     block.part_bytes = item->part_bytes;
     block.slot = {item->slot, item->generation, {}};
-    if (sees_slots(context)) block.slot.extents = item->extents;
+    if (reads_pool_directly(context)) block.slot.extents = item->extents;
     block.parts.assign(item->parts.begin(), item->parts.end());
   }
   Reply reply = reply_with(message);
@@ -77,13 +77,13 @@ Reply leased(const RequestContext& context, const LeaseBatch& leases) {
 
 // Builds the reply that gives `leases` to the client. Refuses the request if the client has too
 // many leases, or if the reply would be too large.
-Outcome hand_over(const RequestContext& context, LeaseBatch& leases, bool view) {
+Outcome reply_with_leases(const RequestContext& context, LeaseBatch& leases, bool view) {
   LocalTransport& store = *context.store;
   if (store.session().num_asked() > context.leases_max) {
     store.release(leases);
     return answer(refuse(wire::Why::kTooMany, "this session leases more blocks than it may"));
   }
-  if (!answerable(leases)) {
+  if (!checksums_fit_in_reply(leases)) {
     store.release(leases);
     return too_many_parts();
   }
@@ -105,7 +105,7 @@ Outcome lookup_until(const RequestContext& context, const wire::Lookup& message,
   }
   count_reads(context.store->node(), std::span(message.keys).subspan(message.skip), *leases,
               message.reader);
-  return hand_over(context, *leases, message.view);
+  return reply_with_leases(context, *leases, message.view);
 }
 
 Outcome lookup(const RequestContext& context, wire::Lookup message, const Arrival& arrival) {
@@ -123,7 +123,7 @@ Outcome lookup(const RequestContext& context, wire::Lookup message, const Arriva
 Outcome redeem(const RequestContext& context, const wire::Redeem& message) {
   const auto leases = context.store->redeem(message.ticket);
   if (leases == nullptr) return answer_with(wire::Leased{});
-  return hand_over(context, *leases, false);
+  return reply_with_leases(context, *leases, false);
 }
 
 void append_piece(std::span<const uint8_t> piece, std::vector<std::span<const uint8_t>>* pieces) {
@@ -169,7 +169,7 @@ Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t 
   Reply reply = reply_with(message);
   // The kernel does not support zero-copy sends from reserved huge pages.
   reply.lent = confirms && context.trusted && !segment.has_reserved_pages() && !payload.empty() &&
-               bytes / payload.size() >= kLentPieceBytesMin;
+               bytes / payload.size() >= kZeroCopyBytesMin;
   if (reply.lent) {
     reply.file = segment.data_fd();
     reply.mapped = segment.data();
@@ -184,7 +184,7 @@ Outcome get_until(const RequestContext& context, const wire::Get& message, Nanos
   LocalTransport& store = *context.store;
   const auto leases = store.lookup_to_read(
       message.keys, {.deadline = deadline, .ssd_bytes_max = message.ssd_bytes_max});
-  if (!answerable(*leases)) {
+  if (!checksums_fit_in_reply(*leases)) {
     store.end_read(*leases);
     store.release(*leases);
     return too_many_parts();
@@ -510,7 +510,7 @@ class NodeService final : public Service {
 OpenService serve_node(const std::shared_ptr<Node>& node, std::shared_ptr<Exposure> exposure) {
   return [node, exposure = std::move(exposure)](const std::string& digest, const wire::Hello& hello,
                                                 bool maps_memory) {
-    if (!hello.tenant.empty() && hello.record == wire::kRecordOfTools)
+    if (!hello.tenant.empty() && hello.record == wire::kAdminToolRecord)
       throw std::length_error("at a node this needs the cluster's token, not a tenant's");
     RequestContext context{std::make_shared<LocalTransport>(node, digest, hello.part_bytes),
                            maps_memory};

@@ -71,7 +71,7 @@ Outcome lend(const RequestContext& context, const wire::Pull& message) {
   }
   pulled.pause = node.replication().pace(bytes, now);
   const bool by_rdma =
-      message.confirms && message.by_rdma && sees_slots(context) && !payload.empty() &&
+      message.confirms && message.by_rdma && reads_pool_directly(context) && !payload.empty() &&
       std::ranges::none_of(lending->blocks, [](auto& block) { return block.demoted.has_value(); });
   if (by_rdma) {
     for (const auto piece : std::exchange(payload, {}))

@@ -124,7 +124,7 @@ Outcome serve_reserve_more(const RequestContext& context, const wire::ReserveMor
 namespace {
 
 // Discards the data of an unwanted block by receiving it into a scratch buffer.
-void add_nowhere(uint64_t bytes, std::vector<Sink::Piece>* pieces) {
+void add_discard_buffers(uint64_t bytes, std::vector<Sink::Piece>* pieces) {
   thread_local std::vector<uint8_t> memory(wire::kInlineBytesMax);
   for (; bytes > 0; bytes -= pieces->back().memory.size())
     pieces->push_back({std::span(memory).first(std::min(bytes, memory.size())), nullptr, false});
@@ -151,7 +151,7 @@ Outcome begin_write(const RequestContext& context, const wire::Write& message,
   const auto add_length = [](uint64_t bytes, const auto& item) { return bytes + item.length; };
   if (grants != nullptr && message.unasked &&
       std::accumulate(grants->items.begin(), grants->items.end(), uint64_t{0}, add_length) >
-          wire::kUnaskedBytesMax)
+          wire::kEagerWriteBytesMax)
     return refused("a Write this large must wait for the reply to its Reserve");
   if (grants == nullptr || !store.session().begin_write(*grants))
     return refused("a Write arrived for a put that has ended");
@@ -170,7 +170,7 @@ Outcome begin_write(const RequestContext& context, const wire::Write& message,
     if (grants->statuses[item] == Status::kOk) {
       add_block(store, *grants, item, range, &sink.pieces);
     } else {
-      add_nowhere(range.size(grants->items[item].length), &sink.pieces);
+      add_discard_buffers(range.size(grants->items[item].length), &sink.pieces);
     }
   }
   if (!valid || sum(sink.pieces) != payload_bytes.value_or(sum(sink.pieces))) {
@@ -195,8 +195,8 @@ namespace {
 // Compares the client's checksums with the server's, and returns the indices of the blocks that
 // fail. The server computes no checksums for a shared-memory client, so it trusts that client's
 // values.
-std::vector<size_t> settle_checksums(GrantBatch& grants, size_t end, bool maps_memory,
-                                     const std::vector<Checksums>& parts) {
+std::vector<size_t> verify_client_checksums(GrantBatch& grants, size_t end, bool maps_memory,
+                                            const std::vector<Checksums>& parts) {
   std::vector<size_t> damaged;
   for (size_t i = 0; i < std::min(grants.items.size(), end); ++i) {
     if (grants.statuses[i] != Status::kOk) continue;
@@ -215,7 +215,7 @@ std::vector<size_t> settle_checksums(GrantBatch& grants, size_t end, bool maps_m
 
 // Delays the reply to a put until the masters know the new blocks, so that the next prefix match
 // finds them. If a master times out, later puts do not wait for it until it recovers.
-Outcome once_reported(const RequestContext& context, wire::PutDone message) {
+Outcome reply_once_indexed(const RequestContext& context, wire::PutDone message) {
   ReportRounds& rounds = context.store->node().report_rounds();
   const bool any = std::ranges::any_of(message.statuses, [](Status status) {
     return status == Status::kOk || status == Status::kExists;
@@ -248,7 +248,7 @@ Outcome put_done(const RequestContext& context, GrantBatch& grants, size_t end, 
   message.namespace_version = store.version();
   message.message = std::move(outcome.message);
   message.load = store.node().load(monotonic_now());
-  return once_reported(context, std::move(message));
+  return reply_once_indexed(context, std::move(message));
 }
 
 }  // namespace
@@ -260,7 +260,8 @@ Outcome serve_commit(const RequestContext& context, const wire::Commit& message)
   const auto grants = context.store->session().close(message.attempt, &written);
   if (grants == nullptr) return answer_with(unknown);
   std::vector<size_t> damaged;
-  if (written) damaged = settle_checksums(*grants, message.end, context.maps_memory, message.parts);
+  if (written)
+    damaged = verify_client_checksums(*grants, message.end, context.maps_memory, message.parts);
   return put_done(context, *grants, message.end, message.otherwise, damaged);
 }
 
@@ -284,13 +285,13 @@ Outcome serve_put(const RequestContext& context, wire::Put message, const Arriva
     if (grants->statuses[i] == Status::kOk) {
       add_block(store, *grants, i, {}, &sink.pieces);
     } else {
-      add_nowhere(message.lengths[i], &sink.pieces);
+      add_discard_buffers(message.lengths[i], &sink.pieces);
     }
   }
   sink.full = [context, grants, parts = std::move(message.parts)] {
     LocalTransport& own = *context.store;
     own.end_write(*grants);
-    const auto damaged = settle_checksums(*grants, grants->items.size(), false, parts);
+    const auto damaged = verify_client_checksums(*grants, grants->items.size(), false, parts);
     return put_done(context, *grants, grants->items.size(), Status::kOk, damaged);
   };
   sink.broken = [context, grants] {

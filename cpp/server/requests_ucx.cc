@@ -71,7 +71,7 @@ std::shared_ptr<Reader> make_reader(std::shared_ptr<Exposure> node) {
   return std::make_shared<Reader>(std::move(node));
 }
 
-bool sees_slots(const RequestContext& context) {
+bool reads_pool_directly(const RequestContext& context) {
   return context.maps_memory || (context.reader != nullptr && !context.reader->client().empty());
 }
 

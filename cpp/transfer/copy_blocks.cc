@@ -16,11 +16,12 @@ namespace {
 // A large block is split among the copy threads in chunks of about kUnitBytes.
 constexpr uint64_t kUnitBytes = uint64_t{1} << 20;
 constexpr uint64_t kBatchBytes = uint64_t{64} << 10;
-// A copy smaller than kAloneBytes runs on the calling thread. Waking a worker would cost more time
-// than it saves.
-constexpr uint64_t kAloneBytes = uint64_t{512} << 10;
-// kAroundBytes is how much memory Linux maps by default on one read page fault ("fault-around").
-constexpr size_t kAroundBytes = size_t{64} << 10;
+// A copy smaller than kParallelBytesMin runs on the calling thread. Waking a worker would cost more
+// time than it saves.
+constexpr uint64_t kParallelBytesMin = uint64_t{512} << 10;
+// kFaultAroundBytes is how much memory Linux maps by default on one read page fault
+// ("fault-around").
+constexpr size_t kFaultAroundBytes = size_t{64} << 10;
 
 // Some strided reads copy whole blocks into a scratch buffer. kScratchBytes is its minimum size.
 constexpr uint64_t kScratchBytes = uint64_t{4} << 20;
@@ -60,8 +61,8 @@ enum class Direction { kWrite, kRead };
 
 // This function pre-faults memory for a write by reading it. A write fault maps only one page,
 // while a read fault also maps the surrounding pages, and makes them writable.
-void enter_by_reading(std::span<const uint8_t> memory) {
-  for (size_t at = 0; at < memory.size(); at += kAroundBytes)
+void prefault_by_reading(std::span<const uint8_t> memory) {
+  for (size_t at = 0; at < memory.size(); at += kFaultAroundBytes)
     static_cast<void>(*static_cast<const volatile uint8_t*>(&memory[at]));
 }
 
@@ -99,9 +100,9 @@ class Pieces {
 // fragments, such as interleaved attention heads. The fragments can then be read in address order,
 // which is 1.4 times as fast as copying one head at a time.
 template <Direction direction>
-class Gathered {
+class StagedCopy {
  public:
-  Gathered(const BlockMemory& memory, uint64_t offset, uint64_t bytes)
+  StagedCopy(const BlockMemory& memory, uint64_t offset, uint64_t bytes)
       : theirs_(memory, offset), left_(bytes) {}
 
   uint32_t copy(uint32_t crc, std::span<uint8_t> ours) {
@@ -152,7 +153,7 @@ void copy_unit(uint8_t* base, std::span<const Extent> extents, const BlockMemory
     for (uint64_t k = 0; k < unit.count; ++k) {
       for_each_piece(base, extents, unit.first + k * unit.stride, unit.end + k * unit.stride,
                      part_bytes, [&](uint64_t part, std::span<uint8_t> ours, bool ends_part) {
-                       if (direction == Direction::kWrite) enter_by_reading(ours);
+                       if (direction == Direction::kWrite) prefault_by_reading(ours);
                        crc = caller.copy(crc, ours);
                        if (ends_part) per_part(part, std::exchange(crc, 0));
                      });
@@ -160,7 +161,7 @@ void copy_unit(uint8_t* base, std::span<const Extent> extents, const BlockMemory
     caller.finish();
   };
   if (memory.in_small_pieces()) {
-    copy(Gathered<direction>(memory, memory_offset, unit.count * (unit.end - unit.first)));
+    copy(StagedCopy<direction>(memory, memory_offset, unit.count * (unit.end - unit.first)));
   } else {
     copy(Pieces<direction>(memory, memory_offset));
   }
@@ -197,7 +198,7 @@ void checksum_unit(uint8_t* base, std::span<const Extent> extents, const Unit& u
 bool is_short(std::span<const Unit> units) {
   uint64_t bytes = 0;
   for (const Unit& unit : units) bytes += unit.count * (unit.end - unit.first);
-  return bytes < kAloneBytes;
+  return bytes < kParallelBytesMin;
 }
 
 // Runs copy tasks on the thread pool, in batches of about kBatchBytes. Without batching, a 4 KiB
@@ -206,7 +207,7 @@ void run_in_batches(Copier& copier, std::span<Unit> units, uint64_t bytes,
                     const std::function<void(std::span<Unit>)>& work) {
   const size_t step =
       std::max<uint64_t>(1, kBatchBytes * units.size() / std::max<uint64_t>(1, bytes));
-  copier.run((units.size() + step - 1) / step, bytes < kAloneBytes, [&](size_t number) {
+  copier.run((units.size() + step - 1) / step, bytes < kParallelBytesMin, [&](size_t number) {
     work(units.subspan(number * step, std::min(step, units.size() - number * step)));
   });
 }

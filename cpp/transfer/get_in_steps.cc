@@ -9,10 +9,10 @@ constexpr uint64_t kSsdStepBytes = uint64_t{8} << 20;
 constexpr size_t kStepsAtOnce = 4;
 // One SSD read request may fill about 1/8 of the node's DRAM. A get runs four requests at once, so
 // it uses at most about half.
-constexpr uint64_t kStepPoolShare = 2 * kStepsAtOnce;
+constexpr uint64_t kStepLimitDivisor = 2 * kStepsAtOnce;
 // The size of an SSD read request grows with the node's DRAM (1/4096 of it, up to 64 MiB). A larger
 // host probably has more disks and GPUs to keep busy.
-constexpr uint64_t kSsdStepBytesMax = uint64_t{64} << 20, kLongStepShare = 4096;
+constexpr uint64_t kSsdStepBytesMax = uint64_t{64} << 20, kStepGrowthDivisor = 4096;
 // A get from SSD gives up after this long without receiving a block. Waiting longer rarely helps,
 // because the node's DRAM is probably full of blocks that cannot be evicted.
 constexpr Nanos kStalledAfter = 5'000 * kMillisecond;
@@ -45,7 +45,7 @@ class Steps {
       }
     });
     if (failure_) std::rethrow_exception(failure_);
-    std::ranges::replace(outcome_.statuses, kDeferred, rest_);
+    std::ranges::replace(outcome_.statuses, kDeferred, unread_status_);
   }
 
  private:
@@ -62,14 +62,15 @@ class Steps {
   std::vector<size_t> next_items() {
     const bool stopped = limits_.stopped();
     const std::lock_guard lock(mutex_);
-    if (stopped) rest_ = Status::kCancelled;
+    if (stopped) unread_status_ = Status::kCancelled;
     std::vector<size_t> items;
-    if (rest_ != Status::kMiss || failure_ || outcome_.too_small || time_left() <= time_for_copies_)
+    if (unread_status_ != Status::kMiss || failure_ || outcome_.too_small ||
+        time_left() <= time_for_copies_)
       return items;
     const uint64_t pool_bytes = node_.endpoint.pool_bytes();
     const uint64_t bytes_max =
-        std::min(pool_bytes / kStepPoolShare,
-                 std::clamp(pool_bytes / kLongStepShare, kSsdStepBytes, kSsdStepBytesMax));
+        std::min(pool_bytes / kStepLimitDivisor,
+                 std::clamp(pool_bytes / kStepGrowthDivisor, kSsdStepBytes, kSsdStepBytesMax));
     for (uint64_t bytes = 0; !left_.empty() && (items.empty() || bytes < bytes_max);
          left_.erase(left_.begin()))
       bytes += blocks_[items.emplace_back(*left_.begin())].bytes();
@@ -82,14 +83,15 @@ class Steps {
     const std::lock_guard lock(mutex_);
     const bool has_block = std::ranges::count(got.statuses, Status::kOk) > 0;
     if (has_block) limits_.note_progress();
-    stalled_at_ = has_block ? kNever : std::min(stalled_at_, monotonic_now() + kStalledAfter);
-    const bool stalled = monotonic_now() > stalled_at_;
+    stall_deadline_ =
+        has_block ? kNever : std::min(stall_deadline_, monotonic_now() + kStalledAfter);
+    const bool stalled = monotonic_now() > stall_deadline_;
     for (size_t i = 0; i < items.size(); ++i) {
       outcome_.merge(items[i], got, i);
       const Status status = got.statuses[i];
       if (status == kDeferred && !stalled) left_.insert(items[i]);
       if (status == Status::kTimedOut || (status == Status::kUnavailable && !got.revoked))
-        rest_ = status;
+        unread_status_ = status;
     }
     return std::ranges::count(got.statuses, kDeferred) < std::ssize(items);
   }
@@ -104,9 +106,9 @@ class Steps {
   std::mutex mutex_;  // This mutex guards the members below.
   GetOutcome& outcome_;
   std::set<size_t> left_;
-  // rest_ is the status for any blocks that are still on SSD when the get ends.
-  Status rest_ = Status::kMiss;
-  Nanos stalled_at_ = kNever;
+  // unread_status_ is the status for any blocks that are still on SSD when the get ends.
+  Status unread_status_ = Status::kMiss;
+  Nanos stall_deadline_ = kNever;
   std::exception_ptr failure_;
 };
 

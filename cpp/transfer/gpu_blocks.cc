@@ -21,7 +21,7 @@ using ItemList = std::vector<size_t>;
 
 // Returns true if the GPU can access this stored block directly. The block must be in page-locked
 // or GPU memory, and the GPU must have passed its self-test.
-bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& call) {
+bool is_gpu_accessible(GpuSlots slots, std::span<const Extent> extents, const GpuCall& call) {
   const GpuPaths& paths = call.device().paths();
   return paths.direct() && (paths.pins || slots.on_gpu) &&
          std::ranges::all_of(extents, [&](const Extent& one) {
@@ -61,9 +61,9 @@ std::span<const size_t> take_slice(std::span<const size_t>& items, uint64_t slic
   return std::exchange(items, items.subspan(count)).first(count);
 }
 
-Status write_reached(GpuSlots slots, uint64_t part_bytes, GrantBatch& grants,
-                     std::span<const size_t> left, const Memories& blocks, ByteRange range,
-                     const CallLimits& limits, uint64_t at) {
+Status write_direct(GpuSlots slots, uint64_t part_bytes, GrantBatch& grants,
+                    std::span<const size_t> left, const Memories& blocks, ByteRange range,
+                    const CallLimits& limits, uint64_t at) {
   GpuCall& call = *gpu_of(blocks);
   CallStream stream(call);
   Status status = Status::kOk;
@@ -91,9 +91,9 @@ Status write_reached(GpuSlots slots, uint64_t part_bytes, GrantBatch& grants,
   return status;
 }
 
-void read_reached(GpuSlots slots, std::span<const std::optional<Found>> items,
-                  std::span<const size_t> left, const Memories& blocks, ByteRange range,
-                  const CallLimits& limits, uint64_t at, GetOutcome* outcome) {
+void read_direct(GpuSlots slots, std::span<const std::optional<Found>> items,
+                 std::span<const size_t> left, const Memories& blocks, ByteRange range,
+                 const CallLimits& limits, uint64_t at, GetOutcome* outcome) {
   GpuCall& call = *gpu_of(blocks);
   CallStream stream(call);
   const FlatStride flat{range.stride == 0 ? 0 : range.bytes, range.stride};
@@ -126,12 +126,12 @@ Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, Grant
   ItemList reached, staged;
   for (size_t i = 0; i < grants.items.size(); ++i) {
     if (grants.statuses[i] != Status::kOk) continue;
-    (is_reached(slots, grants.items[i].taken.extents, *gpu_of(blocks)) ? reached : staged)
+    (is_gpu_accessible(slots, grants.items[i].taken.extents, *gpu_of(blocks)) ? reached : staged)
         .push_back(i);
   }
   if (!reached.empty()) {
     const Status status =
-        write_reached(slots, part_bytes, grants, reached, blocks, range, limits, at);
+        write_direct(slots, part_bytes, grants, reached, blocks, range, limits, at);
     if (status != Status::kOk) return status;
   }
   if (staged.empty()) return Status::kOk;
@@ -161,10 +161,10 @@ GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases,
     outcome.bytes[i] = range.size(items[i]->length);
     if (at + outcome.bytes[i] > blocks[i].bytes() && !outcome.too_small)
       outcome.too_small = {i, at + outcome.bytes[i]};
-    (is_reached(slots, items[i]->extents, *gpu_of(blocks)) ? reached : staged).push_back(i);
+    (is_gpu_accessible(slots, items[i]->extents, *gpu_of(blocks)) ? reached : staged).push_back(i);
   }
   if (outcome.too_small) return outcome;
-  if (!reached.empty()) read_reached(slots, items, reached, blocks, range, limits, at, &outcome);
+  if (!reached.empty()) read_direct(slots, items, reached, blocks, range, limits, at, &outcome);
   for (const size_t i : reached) {
     if (outcome.statuses[i] == Status::kCorrupt) wipe(blocks[i]);
   }

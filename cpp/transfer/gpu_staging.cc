@@ -41,11 +41,11 @@ class Staging {
   // Switches to the other of the two staging buffers, and assigns space there to blocks
   // [first, end). Returns nullopt on error.
   std::optional<StagedChunk> take(size_t first, size_t end) {
-    half_ = 1 - half_;
+    buffer_index_ = 1 - buffer_index_;
     StagedChunk chunk{std::span(blocks_).subspan(first, end - first), {}, {}};
     uint64_t bytes = 0;
     for (const BlockMemory& block : chunk.on_gpu) bytes += block.bytes();
-    uint8_t* next = stream_.memory(half_, bytes);
+    uint8_t* next = stream_.memory(buffer_index_, bytes);
     if (next == nullptr) return std::nullopt;
     if (!gpu_of(blocks_)->device().paths().direct()) {
       chunk.on_host = chunk.packing.emplace(chunk.on_gpu, next).on_host();
@@ -97,12 +97,12 @@ class Staging {
   const std::vector<uint64_t> lengths_;
   const uint64_t chunk_bytes_;
   CallStream stream_;
-  size_t half_ = 1;
+  size_t buffer_index_ = 1;
   std::optional<StagedChunk> ahead_;
 };
 
 // Returns which of a put's blocks are already stored, and marks them as recently used.
-std::vector<bool> find_held(Transport& transport, const PutRequest& request) {
+std::vector<bool> find_and_touch_stored(Transport& transport, const PutRequest& request) {
   const KeySpan keys = request.keys.subspan(request.skip);
   std::vector<bool> none(keys.size());
   if (request.version != 0 && request.version != transport.version()) return none;
@@ -140,7 +140,7 @@ GetOutcome fill_staged(const Memories& blocks, const CallLimits& limits, const F
 
 PutOutcome put_staged(Transport& transport, const PutRequest& request, const Memories& blocks,
                       const CallLimits& limits) {
-  const std::vector<bool> held = find_held(transport, request);
+  const std::vector<bool> held = find_and_touch_stored(transport, request);
   Staging staging(blocks, limits);
   // Keep new blocks and already stored blocks in separate chunks. Only the new ones need to be
   // copied from the GPU.

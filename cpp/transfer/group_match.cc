@@ -22,8 +22,8 @@ struct GuessedBlock {
 
 // Filters `left`, keeping the blocks that the store has. If `first` is true, only TP rank 0 is
 // checked. If it is false, all the other ranks are checked.
-std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBlock> left,
-                                      bool first) {
+std::vector<GuessedBlock> filter_stored(KeyCalls& store, std::span<const GuessedBlock> left,
+                                        bool first) {
   const auto ranks_of = [&](const GuessedBlock& one) {
     return first ? std::pair<uint16_t, uint16_t>(0, 1) : std::pair(uint16_t{1}, one.guess->size);
   };
@@ -57,7 +57,7 @@ void try_guesses(KeyCalls& store, const std::vector<Guess>& guesses) {
     }
   }
   for (const auto& [guess, block] :
-       with_shards(store, with_shards(store, candidates, true), false)) {
+       filter_stored(store, filter_stored(store, candidates, true), false)) {
     if (guess->writers[block] == 0) guess->writers[block] = guess->size;
   }
 }

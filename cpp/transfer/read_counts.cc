@@ -19,31 +19,31 @@ void count_failure(Status status, wire::UnreadBlocks* unread) {
 }  // namespace
 
 ReadCounts::Entry ReadCounts::entry_of(const BlockKey& key) {
-  const uint64_t lot = lot_of(key);
+  const uint64_t lot = sampling_hash(key);
   std::atomic<uint32_t>& word = awaited_[lot >> (64 - kIndexBits)];
-  const uint32_t tag = static_cast<uint32_t>(lot >> (32 - kIndexBits)) & ~kTimesMax;
+  const uint32_t tag = static_cast<uint32_t>(lot >> (32 - kIndexBits)) & ~kExpectedReadsMax;
   const uint32_t found = word.load(std::memory_order_relaxed);
-  return {word, tag, (found & ~kTimesMax) == tag ? found & kTimesMax : 0};
+  return {word, tag, (found & ~kExpectedReadsMax) == tag ? found & kExpectedReadsMax : 0};
 }
 
 bool ReadCounts::take(const BlockKey& key) {
-  if (!made_.load()) return false;
+  if (!allocated_.load()) return false;
   const Entry entry = entry_of(key);
   if (entry.times > 0) entry.set(entry.times - 1);
   return entry.times > 0;
 }
 
 void ReadCounts::matched(Keys keys, size_t hits) {
-  if (!made_.load()) {
+  if (!allocated_.load()) {
     if (hits == 0) return;
-    std::call_once(making_, [this] {
+    std::call_once(allocate_once_, [this] {
       awaited_ = std::vector<std::atomic<uint32_t>>(size_t{1} << kIndexBits);
-      made_.store(true);
+      allocated_.store(true);
     });
   }
   for (const BlockKey& key : keys.first(hits)) {
     const Entry entry = entry_of(key);
-    entry.set(std::min(entry.times + 1, kTimesMax));
+    entry.set(std::min(entry.times + 1, kExpectedReadsMax));
   }
   // The remaining keys are misses, so stop expecting the client to read them. Otherwise, one lost
   // block could count both as a miss and as a failed read.
@@ -71,7 +71,7 @@ void ReadCounts::looked_up(Keys keys, Statuses statuses, bool chain, bool were_r
 }
 
 void ReadCounts::read(Keys keys, Statuses statuses) {
-  if (!made_.load()) return;
+  if (!allocated_.load()) return;
   wire::UnreadBlocks unread{};
   for (size_t i = 0; i < statuses.size(); ++i) {
     if (take(keys[i])) count_failure(statuses[i], &unread);

@@ -49,7 +49,7 @@ class ReadCounts {
   // A hash table with 2^kIndexBits entries tracks the blocks that the client has found but not yet
   // read. A collision or race can lose an entry, which affects only statistics.
   static constexpr unsigned kIndexBits = 17;
-  static constexpr uint32_t kTimesMax = 255;
+  static constexpr uint32_t kExpectedReadsMax = 255;
   // An Entry packs a key's 24-bit hash and an 8-bit count of expected reads into one word.
   struct Entry {
     std::atomic<uint32_t>& word;
@@ -62,9 +62,9 @@ class ReadCounts {
   void report(const wire::UnreadBlocks& unread);
 
   KeyCalls& store_;
-  std::once_flag making_;
-  // `made_` is true once `awaited_` is allocated, which happens at the first cache hit.
-  std::atomic<bool> made_{false};
+  std::once_flag allocate_once_;
+  // `allocated_` is true once `awaited_` is allocated, which happens at the first cache hit.
+  std::atomic<bool> allocated_{false};
   std::vector<std::atomic<uint32_t>> awaited_;
 };
 

@@ -101,7 +101,7 @@ inline Status early_end(const CallLimits& limits) {
 // A call may have to wait for DRAM while evicted blocks are written to SSD. This function returns
 // true after a quarter of the call's timeout. The node then drops evicted blocks without writing
 // them.
-inline bool disk_is_late(Nanos began, Nanos deadline) {
+inline bool demotion_is_overdue(Nanos began, Nanos deadline) {
   return monotonic_now() >= began + (std::max(deadline, began) - began) / 4;
 }
 

@@ -60,7 +60,7 @@ inline uint64_t seed_of(std::string_view digest) {
 
 // Returns a cheap hash for sampling keys. It is the same in every process and for every rank, so
 // they all sample the same blocks.
-inline uint64_t lot_of(const BlockKey& key) {
+inline uint64_t sampling_hash(const BlockKey& key) {
   const auto words = std::bit_cast<std::array<uint64_t, 4>>(key.bytes);
   const uint64_t folded = words[0] ^ std::rotl(words[1], 17) ^ std::rotl(words[2], 41) ^
                           static_cast<uint32_t>(words[3]);
@@ -75,19 +75,20 @@ inline uint16_t world_size_of(const BlockKey& key) {
   return static_cast<uint16_t>(key.bytes[kChainBytes + 2] << 8 | key.bytes[kChainBytes + 3]);
 }
 
-// The store remembers recent evictions, so that it can explain misses. One key in 2^kLongShift is
-// remembered for longer than the rest.
-inline constexpr unsigned kLongShift = 5;
+// The store remembers recent evictions, so that it can explain misses. One key in
+// 2^kLongHistoryShift is remembered for longer than the rest.
+inline constexpr unsigned kLongHistoryShift = 5;
 // The store keeps a longer eviction history for 1 block in 32. This bit is set in the fingerprints
 // of those blocks.
-inline constexpr uint64_t kLongBit = uint64_t{1} << 63;
+inline constexpr uint64_t kLongHistoryBit = uint64_t{1} << 63;
 
 // Returns a block's 64-bit fingerprint. It ignores the rank in the key, so all ranks get the same
 // value.
-inline uint64_t block_name(BlockKey key, uint64_t seed) {
+inline uint64_t block_fingerprint(BlockKey key, uint64_t seed) {
   if (rank_of(key) < world_size_of(key)) key.bytes[kChainBytes] = key.bytes[kChainBytes + 1] = 0;
   const uint64_t mixed = hash_key(key, seed) * 0xBF58476D1CE4E5B9ULL;
-  return ((mixed ^ mixed >> 29) & ~kLongBit) | (is_sampled(lot_of(key), kLongShift) ? kLongBit : 0);
+  return ((mixed ^ mixed >> 29) & ~kLongHistoryBit) |
+         (is_sampled(sampling_hash(key), kLongHistoryShift) ? kLongHistoryBit : 0);
 }
 
 }  // namespace kvstore

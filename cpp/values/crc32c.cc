@@ -44,7 +44,7 @@ constexpr uint32_t power_of_x(unsigned exponent) {
 
 // Entry i is the polynomial x^(8 * 2^i). Multiplying a CRC by it has the effect of appending 2^i
 // zero bytes to the data.
-constexpr auto kPastBytes = [] {
+constexpr auto kZeroByteFactors = [] {
   std::array<uint32_t, 64> powers{power_of_x(8)};
   for (size_t i = 1; i < powers.size(); ++i) powers[i] = multiply(powers[i - 1], powers[i - 1]);
   return powers;
@@ -57,7 +57,7 @@ class Shift {
   explicit Shift(uint64_t bytes) {
     uint32_t power = power_of_x(0);
     for (; bytes != 0; bytes &= bytes - 1)
-      power = multiply(power, kPastBytes[static_cast<size_t>(std::countr_zero(bytes))]);
+      power = multiply(power, kZeroByteFactors[static_cast<size_t>(std::countr_zero(bytes))]);
     for (size_t bit = of_bit_.size(); bit-- > 0; power = times_x(power)) of_bit_[bit] = power;
   }
   uint32_t operator()(uint32_t crc) const {

@@ -27,7 +27,7 @@ enum class Placement : uint8_t { kAge, kLocal };
 
 // A put prefers the local node, provided that it keeps blocks nearly as long as any other node.
 // This ratio defines "nearly".
-inline constexpr double kAgeShare = 0.8;
+inline constexpr double kLocalAgeRatioMin = 0.8;
 
 // Hashes a host name (FNV-1a) to the id used in placement and on the wire. The id is never zero.
 inline uint64_t host_id(std::string_view name) {
@@ -36,7 +36,7 @@ inline uint64_t host_id(std::string_view name) {
   return hashed | 1;
 }
 
-inline double draw(const BlockKey& key, uint64_t epoch, double weight) {
+inline double rendezvous_score(const BlockKey& key, uint64_t epoch, double weight) {
   uint64_t mixed = epoch;
   for (size_t at = 0; at < kKeyBytes; at += 8) {
     uint64_t word;
@@ -62,8 +62,8 @@ struct Candidate {
   double age() const {
     // A full node is still a good choice if it can evict blocks that exceed a tenant's quota. This
     // huge age ranks it just behind the nodes with free space.
-    constexpr double kBeyondAnyAge = 1e20;
-    if (load.free_bytes == 0 && load.excess_bytes > 0) return kBeyondAnyAge;
+    constexpr double kOverQuotaAge = 1e20;
+    if (load.free_bytes == 0 && load.excess_bytes > 0) return kOverQuotaAge;
     return load.free_bytes > 0 ? std::numeric_limits<double>::infinity()
                                : static_cast<double>(load.eviction_age);
   }
@@ -83,7 +83,7 @@ inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, u
     if (node.load.free_bytes > 0) with_space += static_cast<double>(node.capacity_bytes);
     num_local += node.host == host ? 1 : 0;
   }
-  const double uniform = std::exp(-1 / draw(key, 0, 1));
+  const double uniform = std::exp(-1 / rendezvous_score(key, 0, 1));
   if (uniform * all <= kFreeShareFactor * with_space) return;
   for (Candidate& node : nodes) {
     // Treat the node as full, but make an exception if it is the only node on the client's host.
@@ -118,8 +118,9 @@ class PlacementRule {
       any_local |= node.host == host;
       any_unknown |= !node.load.known;
       if (node.host == host && !node.load.known) by_age_ = false;
-      if (node.load.known) oldest_ = std::max(oldest_, node.age());
-      if (node.load.known && node.host == host) local_ = std::max(local_, node.age());
+      if (node.load.known) max_age_ = std::max(max_age_, node.age());
+      if (node.load.known && node.host == host)
+        max_local_age_ = std::max(max_local_age_, node.age());
     }
     // Nodes on wire version 1 do not report how long their blocks stay cached. Choose by capacity
     // instead, so that those nodes still get puts.
@@ -129,9 +130,9 @@ class PlacementRule {
   int group(const Candidate& node) const {
     if (!by_age_) return node.host == host_ ? 0 : 1;
     if (!node.load.known) return 5;
-    if (node.host == host_ && node.age() >= kAgeShare * oldest_) return 0;
+    if (node.host == host_ && node.age() >= kLocalAgeRatioMin * max_age_) return 0;
     if (node.load.free_bytes > 0) return 1;
-    if (kAgeShare * node.age() > local_) return 2;
+    if (kLocalAgeRatioMin * node.age() > max_local_age_) return 2;
     return node.host == host_ ? 3 : 4;
   }
 
@@ -146,9 +147,9 @@ class PlacementRule {
  private:
   const uint64_t host_;
   bool by_age_;
-  double oldest_ = 0;
-  // `local_` is the highest age() among the nodes on the caller's host.
-  double local_ = -1;
+  double max_age_ = 0;
+  // `max_local_age_` is the highest age() among the nodes on the caller's host.
+  double max_local_age_ = -1;
 };
 
 // Returns the indices of all nodes, ordered from best to worst for storing `key`. Slow and
@@ -162,7 +163,7 @@ inline std::vector<size_t> place(const BlockKey& key, std::span<const Candidate>
   ranks.reserve(nodes.size());
   for (const Candidate& node : nodes) {
     ranks.emplace_back(2 * int{node.suspect} + int{node.slow}, false, rule.group(node),
-                       -draw(key, node.epoch, rule.weight(node)));
+                       -rendezvous_score(key, node.epoch, rule.weight(node)));
   }
   std::vector<size_t> order(nodes.size());
   std::iota(order.begin(), order.end(), 0);

@@ -32,15 +32,15 @@ class SmallVector {
     return *this;
   }
   SmallVector& operator=(SmallVector&& other) noexcept {
-    inside_ = other.inside_;
+    inline_items_ = other.inline_items_;
     heap_ = std::move(other.heap_);
     size_ = std::exchange(other.size_, 0);
     capacity_ = std::exchange(other.capacity_, N);
     return *this;
   }
 
-  T* data() { return heap_ ? heap_.get() : inside_.data(); }
-  const T* data() const { return heap_ ? heap_.get() : inside_.data(); }
+  T* data() { return heap_ ? heap_.get() : inline_items_.data(); }
+  const T* data() const { return heap_ ? heap_.get() : inline_items_.data(); }
   size_t size() const { return size_; }
   bool empty() const { return size_ == 0; }
   T* begin() { return data(); }
@@ -81,7 +81,7 @@ class SmallVector {
   }
 
  private:
-  std::array<T, N> inside_{};
+  std::array<T, N> inline_items_{};
   std::unique_ptr<T[]> heap_;  // The pointer is null while the items are stored inline.
   size_t size_ = 0;
   size_t capacity_ = N;

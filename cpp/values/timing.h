@@ -62,7 +62,7 @@ struct ClusterTiming {
   // A client sleeps this long between retries, for example while it waits for a node to respond.
   Nanos cluster_retry = 10 * kMillisecond;
   // A lookup normally waits this long for the master before it asks the nodes directly.
-  // ClusterMap::turn_within() adjusts the wait for short deadlines and slow masters.
+  // ClusterMap::master_deadline() adjusts the wait for short deadlines and slow masters.
   Nanos master_turn = 50 * kMillisecond;
   // A request to clear a namespace can fail during a leader election. The client then waits this
   // long before it tries the next master.

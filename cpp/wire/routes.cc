@@ -87,7 +87,7 @@ std::optional<Routes::Route> Routes::to(const std::string& ip, const std::string
   }
 }
 
-bool stands_alone(const LocalAddress& local) {
+bool can_bind_to_nic(const LocalAddress& local) {
   if (is_ipv6(local.ip)) return true;
   const int arp_ignore = ipv4_setting(local.nic, "arp_ignore");
   return (arp_ignore == 1 || arp_ignore == 2) && ipv4_setting(local.nic, "arp_announce") == 2 &&
@@ -103,7 +103,7 @@ void answer_by_own_nic(int socket) {
   const auto mine = std::ranges::find(locals, own, &LocalAddress::ip);
   const auto other = std::ranges::find(locals, usual->source, &LocalAddress::ip);
   if (mine != locals.end() && other != locals.end() && is_beside(*mine) && is_beside(*other) &&
-      stands_alone(*mine))
+      can_bind_to_nic(*mine))
     bind_to_nic(socket, mine->nic);
 }
 

@@ -28,7 +28,7 @@ class Routes {
 //
 // If several NICs share a subnet, Linux by default lets them answer each other's ARP requests.
 // Packets can then arrive on the wrong NIC, where a bound socket misses them.
-bool stands_alone(const LocalAddress& local);
+bool can_bind_to_nic(const LocalAddress& local);
 // Makes an accepted socket reply through the NIC that the client connected to. If several NICs
 // share a subnet, the kernel would otherwise send all replies through the first one.
 void answer_by_own_nic(int socket);

@@ -24,7 +24,7 @@ bool would_block(int error) { return error == EAGAIN || error == EWOULDBLOCK; }
 // A blocking send or receive can take 50 ms (kIoSlice), and could overrun a close deadline. In that
 // case, this function does the waiting itself, and returns MSG_DONTWAIT for the caller to use.
 // Otherwise it returns 0.
-int wait_if_close(int fd, short events, const Deadline& wait) {
+int poll_if_deadline_near(int fd, short events, const Deadline& wait) {
   if (wait.deadline == kNever) return 0;
   const Nanos left = wait.deadline - monotonic_now();
   if (left >= kIoSlice) return 0;
@@ -78,7 +78,8 @@ Io send_all(int fd, std::span<iovec> pieces, const Deadline& wait) {
   pieces = skip_front(pieces, 0);
   while (!pieces.empty()) {
     const msghdr message = message_of(pieces);
-    const ssize_t sent = sendmsg(fd, &message, MSG_NOSIGNAL | wait_if_close(fd, POLLOUT, wait));
+    const ssize_t sent =
+        sendmsg(fd, &message, MSG_NOSIGNAL | poll_if_deadline_near(fd, POLLOUT, wait));
     if (sent > 0) pieces = skip_front(pieces, static_cast<size_t>(sent));
     if (sent < 0 && !would_block(errno) && errno != EINTR) return Io::kLost;
     if (pieces.empty()) break;
@@ -110,7 +111,7 @@ Io receive_all(int fd, std::span<iovec> pieces, const Deadline& wait) {
   pieces = skip_front(pieces, 0);
   while (!pieces.empty()) {
     size_t received = 0;
-    const int flags = MSG_WAITALL | wait_if_close(fd, POLLIN, wait);
+    const int flags = MSG_WAITALL | poll_if_deadline_near(fd, POLLIN, wait);
     const Io io = receive_once(fd, pieces, flags, nullptr, &received);
     if (io != Io::kDone) return io;
     pieces = skip_front(pieces, received);
@@ -126,7 +127,7 @@ Io receive_some_of(int fd, std::span<uint8_t> out, size_t least, const Deadline&
   while (*received < least) {
     const iovec piece{out.data() + *received, out.size() - *received};
     size_t now = 0;
-    const int flags = wait_if_close(fd, POLLIN, wait);
+    const int flags = poll_if_deadline_near(fd, POLLIN, wait);
     const Io io = receive_once(fd, {&piece, 1}, flags, descriptors, &now);
     if (io != Io::kDone) return io;
     *received += now;
@@ -200,7 +201,7 @@ Moved send_some(int fd, std::span<const iovec> pieces, std::span<const int> desc
   }
 }
 
-Moved lend_some(int fd, int file, uint64_t offset, size_t bytes) {
+Moved sendfile_some(int fd, int file, uint64_t offset, size_t bytes) {
   auto at = static_cast<off_t>(offset);
   while (true) {
     const ssize_t sent = sendfile(fd, file, &at, bytes);

@@ -278,7 +278,7 @@ Descriptor listen_one(int family, const sockaddr* address, socklen_t bytes, std:
 }
 
 // Returns whether a process is listening on this unix socket. When in doubt, returns true.
-bool answers(const sockaddr_un& address) {
+bool has_listener(const sockaddr_un& address) {
   const Descriptor probe(::socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
   if (!probe) return true;
   return connect(probe.fd(), reinterpret_cast<const sockaddr*>(&address), sizeof address) == 0 ||
@@ -327,7 +327,7 @@ Descriptor listen_on(const Address& address, Address* bound, std::string* error)
     if (!fill_unix(address.path, &name, error)) return {};
     struct stat what;
     // Remove a stale socket left by a killed node, but never a regular file or a socket in use.
-    if (lstat(address.path.c_str(), &what) == 0 && S_ISSOCK(what.st_mode) && !answers(name))
+    if (lstat(address.path.c_str(), &what) == 0 && S_ISSOCK(what.st_mode) && !has_listener(name))
       unlink(address.path.c_str());
     return listen_one(AF_UNIX, reinterpret_cast<const sockaddr*>(&name), sizeof name, error);
   }

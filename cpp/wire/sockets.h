@@ -145,7 +145,7 @@ Moved receive_some(int fd, std::span<iovec> pieces);
 Moved send_some(int fd, std::span<const iovec> pieces, std::span<const int> descriptors = {});
 // Sends part of a file with zero copy. The file's bytes must not change until the peer has read
 // them. REQUIRES: SIGPIPE is blocked.
-Moved lend_some(int fd, int file, uint64_t offset, size_t bytes);
+Moved sendfile_some(int fd, int file, uint64_t offset, size_t bytes);
 // Returns the next pending connection, or nullopt. `*exhausted` is set if the process or the host
 // has run out of file descriptors or memory.
 std::optional<Descriptor> accept_from(int listener, bool* exhausted);

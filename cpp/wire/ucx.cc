@@ -32,21 +32,21 @@ struct Opened {
   std::map<std::string, std::weak_ptr<Fabric>> fabrics;  // The key is the NIC's name.
 };
 
-Opened& opened_here() {
+Opened& process_state() {
   // The state is never destroyed, because other threads may use it during exit.
   static Opened& one = *new Opened();
   return one;
 }
 
 // Loads UCX if necessary, and returns whether it is available. REQUIRES: process.mutex is held.
-bool has_library(Opened& process, std::string* error) {
+bool ensure_library_loaded(Opened& process, std::string* error) {
   if (process.library == nullptr) process.library = UcxLibrary::open(process.beside, error);
   return process.library != nullptr;
 }
 
 void warn_of_ucx_copies() {
   const std::vector<std::string> copies = loaded_ucx_copies();
-  if (copies.size() < 2 || opened_here().has_warned.test_and_set()) return;
+  if (copies.size() < 2 || process_state().has_warned.test_and_set()) return;
   add_notice("warning", "this process has loaded several copies of UCX, and " + copies.front() +
                             " is no longer notified of unmapped memory; load only " +
                             copies.back() + ", before kvstore connects");
@@ -67,17 +67,17 @@ std::string soft_roce_netdev(const std::string& nic) {
 // ---- the fabric --------------------------------------------------------------------------------
 
 void Fabric::look_at(const std::string& path) {
-  Opened& process = opened_here();
+  Opened& process = process_state();
   const std::lock_guard lock(process.mutex);
   process.beside = path;
 }
 
 std::shared_ptr<Fabric> Fabric::open(std::string* error, const std::string& nic) {
-  Opened& process = opened_here();
+  Opened& process = process_state();
   const std::lock_guard lock(process.mutex);
   std::shared_ptr<Fabric> fabric = process.fabrics[nic].lock();
   if (fabric != nullptr && fabric->owner_ == getpid()) return fabric;
-  if (!has_library(process, error)) return nullptr;
+  if (!ensure_library_loaded(process, error)) return nullptr;
   fabric.reset(new Fabric(*process.library, nic));
   if (!fabric->start(error)) return nullptr;
   process.fabrics[nic] = fabric;
@@ -85,11 +85,12 @@ std::shared_ptr<Fabric> Fabric::open(std::string* error, const std::string& nic)
 }
 
 Fabrics Fabric::open_all(std::string* error) {
-  Opened& process = opened_here();
+  Opened& process = process_state();
   std::vector<std::string> nics;
   {
     const std::lock_guard lock(process.mutex);
-    if (!has_library(process, error) || !Fabric(*process.library, "").list_nics(&nics, error))
+    if (!ensure_library_loaded(process, error) ||
+        !Fabric(*process.library, "").list_nics(&nics, error))
       return {};
   }
   if (nics.empty()) nics.emplace_back();
@@ -217,7 +218,7 @@ bool Fabric::start(std::string* error) {
   void* address = nullptr;
   size_t bytes = 0;
   if (!open_context(nic_, error) || !leave_out_srd(error) ||
-      !open_worker(&server_, kQuestion, answer, this, error) ||
+      !open_worker(&server_, kReadRequestId, answer, this, error) ||
       (is_rdma(nic_) && !open_worker(&reader_, 0, nullptr, nullptr, error)) ||
       !worked(library_.worker_descriptor(server_, &wake_), "wake a thread", error) ||
       !worked(library_.worker_address(server_, &address, &bytes), "get its worker address",
@@ -262,7 +263,7 @@ Fabric::~Fabric() {
     if (server_ != nullptr) library_.signal(server_);
   }
   if (thread_.joinable()) thread_.join();
-  while (!drain()) std::this_thread::sleep_for(kLookAtReads);
+  while (!drain()) std::this_thread::sleep_for(kPollInterval);
   for (const auto& connection : connections_) close(*connection);
   if (reader_ != nullptr) library_.close_worker(reader_);
   if (server_ != nullptr) library_.close_worker(server_);
@@ -276,8 +277,8 @@ void Fabric::progress() {
   std::unique_lock lock(mutex_);
   while (!stopping_) {
     int steps = 0;
-    while (steps < kStepsMax && library_.progress(server_) > 0) ++steps;
-    for (int step = 0; reader_ != nullptr && step < kStepsMax; ++step) {
+    while (steps < kPollsMax && library_.progress(server_) > 0) ++steps;
+    for (int step = 0; reader_ != nullptr && step < kPollsMax; ++step) {
       if (library_.progress(reader_) == 0) break;
     }
     const bool drained = drain();
@@ -285,17 +286,17 @@ void Fabric::progress() {
     lock.unlock();  // Other threads may call UCX while this one waits.
     pollfd ready{wake_, POLLIN, 0};
     if (quiet) poll(&ready, 1, drained ? kPauseMs : 1);
-    while (wanted_.load() > 0) std::this_thread::sleep_for(kLookAtReads);
+    while (mutex_waiters_.load() > 0) std::this_thread::sleep_for(kPollInterval);
     lock.lock();
   }
 }
 
 // Locks mutex_, and asks the UCX progress thread to yield it. std::mutex is not fair, so the
 // progress thread could otherwise keep relocking it and starve other threads.
-std::unique_lock<std::mutex> Fabric::turn() {
-  wanted_.fetch_add(1);
+std::unique_lock<std::mutex> Fabric::lock_mutex() {
+  mutex_waiters_.fetch_add(1);
   std::unique_lock lock(mutex_);
-  wanted_.fetch_sub(1);
+  mutex_waiters_.fetch_sub(1);
   return lock;
 }
 
@@ -317,12 +318,12 @@ bool Fabric::map(std::span<uint8_t> memory, void** handle, std::string* key, std
   }
   key->assign(static_cast<const char*>(packed), bytes);
   library_.free_packed_key(packed);
-  lent_.emplace(reinterpret_cast<uintptr_t>(memory.data()), memory.size());
+  registered_regions_.emplace(reinterpret_cast<uintptr_t>(memory.data()), memory.size());
   return true;
 }
 
 std::unique_ptr<Fabric::Region> Fabric::lend(std::span<uint8_t> memory, std::string* error) {
-  const auto lock = turn();
+  const auto lock = lock_mutex();
   void* handle = nullptr;
   std::string key;
   if (!map(memory, &handle, &key, error)) return nullptr;
@@ -332,7 +333,7 @@ std::unique_ptr<Fabric::Region> Fabric::lend(std::span<uint8_t> memory, std::str
 }
 
 Fabric::StagingBuffer* Fabric::take_staging(uint64_t bytes, std::string* error) {
-  const auto lock = turn();
+  const auto lock = lock_mutex();
   const auto fits =
       std::ranges::find_if(idle_, [&](StagingBuffer* one) { return one->memory.size() >= bytes; });
   if (fits != idle_.end()) {
@@ -350,31 +351,33 @@ Fabric::StagingBuffer* Fabric::take_staging(uint64_t bytes, std::string* error) 
 }
 
 void Fabric::give_staging(StagingBuffer* staging) {
-  const auto lock = turn();
+  const auto lock = lock_mutex();
   idle_.push_back(staging);
 }
 
 // Returns whether `range` lies entirely inside one registered memory region. Regions may overlap,
 // so several of them must be checked.
-bool Fabric::is_lent(Range range) const {
-  const auto after = lent_.upper_bound({range.source, UINT64_MAX});
-  return std::any_of(std::make_reverse_iterator(after), lent_.rend(), [&](const auto& region) {
-    const auto [begin, bytes] = region;
-    return range.bytes <= bytes && range.source - begin <= bytes - range.bytes;
-  });
+bool Fabric::is_registered(Range range) const {
+  const auto after = registered_regions_.upper_bound({range.source, UINT64_MAX});
+  return std::any_of(std::make_reverse_iterator(after), registered_regions_.rend(),
+                     [&](const auto& region) {
+                       const auto [begin, bytes] = region;
+                       return range.bytes <= bytes && range.source - begin <= bytes - range.bytes;
+                     });
 }
 
 // Splits RDMA reads so that each destination buffer lies within one registered memory region. If a
 // buffer spanned two regions, UCX would have to register it again.
-std::vector<Fabric::Copy> Fabric::within_regions(std::span<const Copy> copies) const {
+std::vector<Fabric::Copy> Fabric::split_at_regions(std::span<const Copy> copies) const {
   std::vector<Copy> parts;
   parts.reserve(copies.size());
   for (Copy rest : copies) {
     while (rest.bytes > 0) {
       const auto begin = reinterpret_cast<uintptr_t>(rest.target);
-      const auto next = lent_.upper_bound({begin, UINT64_MAX});
-      const uint64_t bytes =
-          next == lent_.end() ? rest.bytes : std::min<uint64_t>(rest.bytes, next->first - begin);
+      const auto next = registered_regions_.upper_bound({begin, UINT64_MAX});
+      const uint64_t bytes = next == registered_regions_.end()
+                                 ? rest.bytes
+                                 : std::min<uint64_t>(rest.bytes, next->first - begin);
       parts.push_back({rest.target, rest.source, bytes, rest.key});
       rest = {rest.target + bytes, rest.source + bytes, rest.bytes - bytes, rest.key};
     }
@@ -383,9 +386,9 @@ std::vector<Fabric::Copy> Fabric::within_regions(std::span<const Copy> copies) c
 }
 
 Fabric::Region::~Region() {
-  const auto lock = fabric_->turn();
-  fabric_->lent_.erase(
-      fabric_->lent_.find({reinterpret_cast<uintptr_t>(memory_.data()), memory_.size()}));
+  const auto lock = fabric_->lock_mutex();
+  fabric_->registered_regions_.erase(fabric_->registered_regions_.find(
+      {reinterpret_cast<uintptr_t>(memory_.data()), memory_.size()}));
   fabric_->library_.unmap_memory(fabric_->context_, handle_);
 }
 

@@ -165,12 +165,12 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     size_t posted = 0;
   };
   struct Answer;
-  // Without RDMA, a reader sends a request and the peer replies with the data. kQuestion and
-  // kAnswer are the UCX message ids of the request and the reply.
-  static constexpr unsigned kQuestion = 1, kAnswer = 2;
+  // Without RDMA, a reader sends a request and the peer replies with the data. kReadRequestId and
+  // kReadReplyId are the UCX message ids of the request and the reply.
+  static constexpr unsigned kReadRequestId = 1, kReadReplyId = 2;
   // A thread holds mutex_ while it polls UCX. It stops after 64 polls, to let other threads run.
-  static constexpr int kStepsMax = 64;
-  static constexpr std::chrono::microseconds kLookAtReads{20};
+  static constexpr int kPollsMax = 64;
+  static constexpr std::chrono::microseconds kPollInterval{20};
 
   Fabric(const UcxLibrary& library, std::string nic);
   bool start(std::string* error);
@@ -189,25 +189,25 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   void progress();
   Io read_once(const std::string& address, std::span<const Copy> copies, const Deadline& wait,
                bool* used_before);
-  Io read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
-                  std::span<const Copy> copies, const Deadline& wait);
+  Io read_one_sided(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
+                    std::span<const Copy> copies, const Deadline& wait);
   Io read_by_messages(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
                       std::span<const Copy> copies, const Deadline& wait);
   Io pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& wait);
-  std::unique_lock<std::mutex> turn();
+  std::unique_lock<std::mutex> lock_mutex();
   // The functions below require that mutex_ is held.
   std::shared_ptr<UcxConnection> take_connection(const std::string& address);
   std::shared_ptr<UcxConnection> open_connection(const std::string& address);
   bool open_endpoint(UcxConnection& connection);
-  void give_connection(std::shared_ptr<UcxConnection> connection);
+  void release_connection(std::shared_ptr<UcxConnection> connection);
   // Closes connections that are broken or no longer needed. Returns false if a connection is still
   // waiting for replies to an abandoned read.
   bool drain();
-  bool outlives_idling(UcxConnection& connection);
-  void cut(UcxConnection& connection);
+  bool should_keep_idle(UcxConnection& connection);
+  void force_close(UcxConnection& connection);
   void close(UcxConnection& connection);
-  bool is_lent(Range range) const;
-  std::vector<Copy> within_regions(std::span<const Copy> copies) const;
+  bool is_registered(Range range) const;
+  std::vector<Copy> split_at_regions(std::span<const Copy> copies) const;
   void* key_of(UcxConnection& connection, const std::string& packed);
   // post() starts RDMA reads, whereas ask() requests the data with a message. Both work through
   // `copies` in order, and return how many they could start.
@@ -230,15 +230,17 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool knows_gpus_ = false;
   bool has_srd_ = false;
   void* context_ = nullptr;
-  void* server_ = nullptr;      // Peers read our memory through this worker.
-  void* reader_ = nullptr;      // All our RDMA reads use this UCX worker. Without RDMA, it is null.
-  int wake_ = -1;               // This descriptor becomes readable when server_ has work.
-  std::atomic<int> wanted_{0};  // `wanted_` is the number of threads that are waiting for mutex_.
-  std::mutex mutex_;            // Every call into UCX must hold this mutex.
+  void* server_ = nullptr;  // Peers read our memory through this worker.
+  void* reader_ = nullptr;  // All our RDMA reads use this UCX worker. Without RDMA, it is null.
+  int wake_ = -1;           // This descriptor becomes readable when server_ has work.
+  std::atomic<int> mutex_waiters_{
+      0};             // `mutex_waiters_` is the number of threads that are waiting for mutex_.
+  std::mutex mutex_;  // Every call into UCX must hold this mutex.
   bool stopping_ = false;
   // Peers may read these registered regions, stored as (address, bytes).
-  std::multiset<std::pair<uint64_t, uint64_t>> lent_;
-  size_t answering_ = 0;  // `answering_` counts the replies that we are still sending to peers.
+  std::multiset<std::pair<uint64_t, uint64_t>> registered_regions_;
+  size_t pending_replies_ =
+      0;  // `pending_replies_` counts the replies that we are still sending to peers.
   // `connections_` lists the connections that a new read may use, with the most recently used last.
   // An RDMA connection stays listed while in use, because reads can share it.
   std::deque<std::shared_ptr<UcxConnection>> connections_;

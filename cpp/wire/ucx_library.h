@@ -65,14 +65,14 @@ struct HandlerOptions {
 };
 
 // These bits of RequestOptions::mask say which fields are set.
-inline constexpr uint32_t kCallbackField = 2, kOfField = 4, kFlagsField = 16;
+inline constexpr uint32_t kCallbackField = 2, kUserDataField = 4, kFlagsField = 16;
 inline constexpr uint32_t kCloseAtOnce = 1;  // This flag closes an endpoint without flushing it.
-// kWithOrigin lets the receiver of a UCX message reply to the sender. kEager makes UCX send the
-// data at once, without a rendezvous handshake.
-inline constexpr uint32_t kWithOrigin = 1, kEager = 2;
-// UCX sets kOriginThere on a received message if we can reply to the sender. It sets kStillToCome
-// if the message's data has not arrived yet.
-inline constexpr uint64_t kOriginThere = 1, kStillToCome = 1 << 17;
+// kWithReplyEndpoint lets the receiver of a UCX message reply to the sender. kEager makes UCX send
+// the data at once, without a rendezvous handshake.
+inline constexpr uint32_t kWithReplyEndpoint = 1, kEager = 2;
+// UCX sets kHasReplyEndpoint on a received message if we can reply to the sender. It sets
+// kDataPending if the message's data has not arrived yet.
+inline constexpr uint64_t kHasReplyEndpoint = 1, kDataPending = 1 << 17;
 
 inline constexpr int8_t kUcxDone = 0, kUcxUnderWay = 1;  // UCX's error statuses are negative.
 

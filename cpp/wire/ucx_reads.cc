@@ -14,7 +14,7 @@ namespace kvstore {
 namespace {
 
 // When RDMA reads are emulated with messages, one request asks for at most this many byte ranges.
-constexpr size_t kInFlightMax = 256;
+constexpr size_t kRangesPerRequestMax = 256;
 // A connection has at most this many RDMA reads in flight. The 256-entry send queue must never fill
 // up, because UCX needs a free entry to cancel reads.
 constexpr size_t kPostedMax = 128;
@@ -25,9 +25,9 @@ constexpr size_t kWorkersMax = 256;
 // registered has its own key.
 constexpr size_t kKeysMax = 8192;
 // A read that has made no progress for this long is polled less often.
-constexpr Nanos kSilent = 5 * kMillisecond;
+constexpr Nanos kBackoffAfter = 5 * kMillisecond;
 // If more than this many replies are waiting to be sent, new read requests are dropped.
-constexpr size_t kAnswersMax = 65536;
+constexpr size_t kPendingRepliesMax = 65536;
 
 bool is_port_down(const std::string& nic) {  // `nic` has the form "mlx5_0:1".
   constexpr int kDown = 1;
@@ -83,7 +83,7 @@ std::shared_ptr<Fabric::UcxConnection> Fabric::open_connection(const std::string
   }
   auto connection = std::make_shared<UcxConnection>(library_, address);
   std::string error;
-  if (!open_worker(&connection->worker, kAnswer, take_answer, connection.get(), &error))
+  if (!open_worker(&connection->worker, kReadReplyId, take_answer, connection.get(), &error))
     return nullptr;
   ++num_workers_;
   if (open_endpoint(*connection)) return connection;
@@ -109,7 +109,7 @@ bool Fabric::open_endpoint(UcxConnection& connection) {
   return true;
 }
 
-void Fabric::give_connection(std::shared_ptr<UcxConnection> connection) {
+void Fabric::release_connection(std::shared_ptr<UcxConnection> connection) {
   --connection->users;
   if (connection->owed == 0) connection->moved = monotonic_now();
   if (connection->lost && connection->users == 0) close(*connection);
@@ -136,7 +136,7 @@ bool Fabric::drain() {
         ((*connection)->lost ||
          ((*connection)->worker != reader_ &&
           (num_workers_ > kWorkersMax || (now - (*connection)->moved > timing.network.rdma_idle &&
-                                          !outlives_idling(**connection)))));
+                                          !should_keep_idle(**connection)))));
     drained &= !busy(*connection);
     if (busy(*connection) || !goes) {
       ++connection;
@@ -150,10 +150,10 @@ bool Fabric::drain() {
 
 // Returns whether to keep an idle connection. An RDMA connection is slow to set up, so it is kept
 // as long as the peer is alive.
-bool Fabric::outlives_idling(UcxConnection& connection) {
+bool Fabric::should_keep_idle(UcxConnection& connection) {
   if (!connection.reads || connection.posted > 0) return false;
   // UCX checks for a dead peer only once every 32 polls, so a single poll is not enough.
-  for (int step = 0; step < kStepsMax && !connection.lost; ++step)
+  for (int step = 0; step < kPollsMax && !connection.lost; ++step)
     library_.progress(connection.worker);
   connection.moved = monotonic_now();
   return !connection.lost;
@@ -161,7 +161,7 @@ bool Fabric::outlives_idling(UcxConnection& connection) {
 
 // Closes the connection's UCX endpoint by force. The NIC may still write to the buffers of pending
 // reads, until UCX reports that those reads have ended.
-void Fabric::cut(UcxConnection& connection) {
+void Fabric::force_close(UcxConnection& connection) {
   connection.lost = true;
   if (connection.endpoint == nullptr) return;
   const RequestOptions options{kFlagsField, kCloseAtOnce, nullptr, nullptr, 0, nullptr};
@@ -175,7 +175,7 @@ void Fabric::cut(UcxConnection& connection) {
 // REQUIRES: no read is using the connection.
 void Fabric::close(UcxConnection& connection) {
   if (connection.worker == nullptr) return;
-  cut(connection);
+  force_close(connection);
   // Wait for requests in flight, because their callbacks still use the connection.
   while (connection.posted > 0) library_.progress(connection.worker);
   for (const auto& [packed, key] : connection.keys) library_.free_key(key);
@@ -199,19 +199,19 @@ void* Fabric::key_of(UcxConnection& connection, const std::string& packed) {
 }
 
 std::string Fabric::lanes(const std::string& address, bool* emulated) {
-  const auto lock = turn();
+  const auto lock = lock_mutex();
   std::shared_ptr<UcxConnection> connection = take_connection(address);
   if (connection == nullptr) return "";
   const std::string lanes = connection->lanes;
   *emulated = !connection->reads;
-  give_connection(std::move(connection));
+  release_connection(std::move(connection));
   return lanes;
 }
 
 // ---- reads -------------------------------------------------------------------------------------
 
 Io Fabric::read(const std::string& address, std::span<const Copy> copies, const Deadline& wait) {
-  for (; is_held_up.load(); std::this_thread::sleep_for(std::chrono::nanoseconds(kSilent))) {
+  for (; is_held_up.load(); std::this_thread::sleep_for(std::chrono::nanoseconds(kBackoffAfter))) {
     if (const Io over = check_deadline(wait); over != Io::kDone) return over;
   }
   bool used_before = false;
@@ -220,7 +220,7 @@ Io Fabric::read(const std::string& address, std::span<const Copy> copies, const 
   // The read failed on a reused connection, which may have died while it was idle. Try once more on
   // a new connection.
   {
-    const auto lock = turn();
+    const auto lock = lock_mutex();
     for (const auto& connection : connections_)
       connection->lost |= !connection->reads && connection->address == address;
   }
@@ -229,13 +229,14 @@ Io Fabric::read(const std::string& address, std::span<const Copy> copies, const 
 
 Io Fabric::read_once(const std::string& address, std::span<const Copy> copies, const Deadline& wait,
                      bool* used_before) {
-  auto lock = turn();
+  auto lock = lock_mutex();
   std::shared_ptr<UcxConnection> connection = take_connection(address);
   if (connection == nullptr) return Io::kLost;
   *used_before = std::exchange(connection->used, true);
-  const Io ended = connection->reads ? read_by_lane(lock, *connection, within_regions(copies), wait)
-                                     : read_by_messages(lock, *connection, copies, wait);
-  give_connection(std::move(connection));
+  const Io ended = connection->reads
+                       ? read_one_sided(lock, *connection, split_at_regions(copies), wait)
+                       : read_by_messages(lock, *connection, copies, wait);
+  release_connection(std::move(connection));
   return ended;
 }
 
@@ -243,16 +244,16 @@ Io Fabric::read_once(const std::string& address, std::span<const Copy> copies, c
 // deadline.
 Io Fabric::pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& wait) {
   lock.unlock();
-  if (idle) std::this_thread::sleep_for(kLookAtReads);
+  if (idle) std::this_thread::sleep_for(kPollInterval);
   const Io ended = check_deadline(wait);
-  lock = turn();
+  lock = lock_mutex();
   return ended;
 }
 
 // Performs one-sided RDMA reads. The function always waits for pending reads to end, even after a
 // timeout. Otherwise the NIC could write to buffers that the caller has already reused.
-Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
-                        std::span<const Copy> copies, const Deadline& wait) {
+Io Fabric::read_one_sided(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
+                          std::span<const Copy> copies, const Deadline& wait) {
   Reading reading{connection};
   Io ended = Io::kDone;
   for (Nanos until = kNever, moved_at = monotonic_now(); !connection.lost;) {
@@ -263,10 +264,10 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& conne
     if (moved > 0) moved_at = monotonic_now();
     // Nothing has arrived for a while, so poll less often. UCX can take seconds to connect or to
     // detect a dead peer, and many threads may be polling here.
-    if (const Nanos silent = monotonic_now() - moved_at; silent > kSilent) {
+    if (const Nanos silent = monotonic_now() - moved_at; silent > kBackoffAfter) {
       lock.unlock();
-      std::this_thread::sleep_for(std::chrono::nanoseconds(std::min(silent / 16, kSilent)));
-      lock = turn();
+      std::this_thread::sleep_for(std::chrono::nanoseconds(std::min(silent / 16, kBackoffAfter)));
+      lock = lock_mutex();
     }
     const Io over = pause(lock, moved == 0, wait);
     if (ended != Io::kDone || over == Io::kDone) continue;
@@ -276,7 +277,7 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& conne
     until = monotonic_now() + timing.network.rdma_finish;
   }
   if (!connection.lost && reading.posted == 0) return copies.empty() ? Io::kDone : ended;
-  cut(connection);
+  force_close(connection);
   while (reading.posted > 0) pause(lock, library_.progress(connection.worker) == 0, wait);
   return ended == Io::kDone ? Io::kLost : ended;
 }
@@ -302,7 +303,7 @@ Io Fabric::read_by_messages(std::unique_lock<std::mutex>& lock, UcxConnection& c
 // Posts one-sided reads, which do not involve the peer's CPU.
 size_t Fabric::post(Reading& reading, std::span<const Copy> copies) {
   UcxConnection& connection = reading.connection;
-  const RequestOptions options{kCallbackField | kOfField, 0, nullptr, read_done, 0, &reading};
+  const RequestOptions options{kCallbackField | kUserDataField, 0, nullptr, read_done, 0, &reading};
   size_t next = 0;
   while (!connection.lost && next < copies.size() && connection.posted < kPostedMax) {
     const auto& [target, source, bytes, packed] = copies[next++];
@@ -335,7 +336,7 @@ void Fabric::posted_done(void* request, int8_t status, void* of) {
 size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
   // Send one request at a time, so that the peer's queue stays short.
   if (copies.empty() || connection.posted + connection.owed > 0) return 0;
-  const auto some = copies.first(std::min(copies.size(), kInFlightMax));
+  const auto some = copies.first(std::min(copies.size(), kRangesPerRequestMax));
   connection.asked.assign(some.begin(), some.end());
   connection.ranges.clear();
   for (const Copy& copy : some) connection.ranges.push_back({copy.source, copy.bytes});
@@ -343,13 +344,13 @@ size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
   connection.owed += some.size();
   ++connection.question;
   connection.moved = monotonic_now();
-  const RequestOptions options{kCallbackField | kOfField | kFlagsField,
-                               kWithOrigin | kEager,
+  const RequestOptions options{kCallbackField | kUserDataField | kFlagsField,
+                               kWithReplyEndpoint | kEager,
                                nullptr,
                                posted_done,
                                0,
                                &connection};
-  void* const request = library_.send(connection.endpoint, kQuestion, &connection.question,
+  void* const request = library_.send(connection.endpoint, kReadRequestId, &connection.question,
                                       sizeof connection.question, connection.ranges.data(),
                                       connection.ranges.size() * sizeof(Range), &options);
   connection.posted += is_under_way(request) ? 1 : 0;
@@ -361,14 +362,14 @@ struct Fabric::Answer {
   struct Header {
     uint32_t question;
     // `range` is the index of the requested byte range that this reply carries. The special value
-    // kInFlightMax means that the range is outside the sender's registered memory.
+    // kRangesPerRequestMax means that the range is outside the sender's registered memory.
     uint32_t range;
   };
   Fabric& fabric;
   Header header;
   static void sent(void* request, int8_t, void* of) {
     const std::unique_ptr<Answer> answer(static_cast<Answer*>(of));
-    --answer->fabric.answering_;
+    --answer->fabric.pending_replies_;
     if (request != nullptr) answer->fabric.library_.free_request(request);
   }
 };
@@ -378,24 +379,28 @@ int8_t Fabric::answer(void* of, const void* header, size_t header_bytes, void* d
                       const MessageOrigin* origin) {
   auto& fabric = *static_cast<Fabric*>(of);
   uint32_t question = 0;
-  if ((origin->mask & (kOriginThere | kStillToCome)) != kOriginThere ||
-      header_bytes != sizeof question || fabric.answering_ > kAnswersMax) {
+  if ((origin->mask & (kHasReplyEndpoint | kDataPending)) != kHasReplyEndpoint ||
+      header_bytes != sizeof question || fabric.pending_replies_ > kPendingRepliesMax) {
     return kUcxDone;
   }
   std::memcpy(&question, header, sizeof question);
-  std::array<Range, kInFlightMax> ranges;
+  std::array<Range, kRangesPerRequestMax> ranges;
   const size_t count = std::min(bytes / sizeof(Range), ranges.size());
   std::memcpy(ranges.data(), data, count * sizeof(Range));
   for (size_t i = 0; i < count; ++i) {
     const auto [source, length] = ranges[i];
-    const bool lent = fabric.is_lent(ranges[i]);
-    const auto number = static_cast<uint32_t>(lent ? i : kInFlightMax);
+    const bool lent = fabric.is_registered(ranges[i]);
+    const auto number = static_cast<uint32_t>(lent ? i : kRangesPerRequestMax);
     auto answer = std::make_unique<Answer>(fabric, Answer::Header{question, number});
-    const RequestOptions options{
-        kCallbackField | kOfField | kFlagsField, kEager, nullptr, Answer::sent, 0, answer.get()};
-    ++fabric.answering_;
+    const RequestOptions options{kCallbackField | kUserDataField | kFlagsField,
+                                 kEager,
+                                 nullptr,
+                                 Answer::sent,
+                                 0,
+                                 answer.get()};
+    ++fabric.pending_replies_;
     void* const request = fabric.library_.send(
-        origin->endpoint, kAnswer, &answer->header, sizeof answer->header,
+        origin->endpoint, kReadReplyId, &answer->header, sizeof answer->header,
         lent ? reinterpret_cast<const void*>(source) : nullptr, lent ? length : 0, &options);
     Answer* const left = answer.release();  // Answer::sent() frees the object.
     if (!is_under_way(request)) Answer::sent(nullptr, kUcxDone, left);
@@ -412,7 +417,7 @@ int8_t Fabric::take_answer(void* of, const void* header, size_t header_bytes, vo
   if (header_bytes == sizeof about) std::memcpy(&about, header, sizeof about);
   // Ignore this reply if no read is waiting for it any more.
   if (about.question != connection.question || connection.asked.empty()) return kUcxDone;
-  const bool whole = (origin->mask & kStillToCome) == 0;
+  const bool whole = (origin->mask & kDataPending) == 0;
   if (whole && about.range < connection.asked.size() &&
       connection.asked[about.range].bytes == bytes) {
     std::memcpy(connection.asked[about.range].target, data, bytes);

@@ -18,7 +18,7 @@ namespace kvstore::wire {
 // In one report to the master, a node lists at most this many blocks that may need another replica.
 inline constexpr uint32_t kCandidatesMax = 2048;
 // One message lists at most this many recently accessed blocks.
-inline constexpr uint32_t kUsesMax = 16384;
+inline constexpr uint32_t kAccessedBlocksMax = 16384;
 inline constexpr uint32_t kOrderKeysMax = 1024;
 // In one message, the master gives a node at most this many requests to copy blocks.
 inline constexpr uint32_t kOrdersMax = 1 << 16;
@@ -118,7 +118,7 @@ struct CopyDelta {
   // `dry_run` is the id of that request, or zero if there is none.
   uint32_t dry_run = 0;
   void fields4(auto& c) {
-    c.list(used, kUsesMax, 52)(uses_lost)(drains_all)(dry_run);
+    c.list(used, kAccessedBlocksMax, 52)(uses_lost)(drains_all)(dry_run);
     for (OrderDone& each : done) c.list(each.arrived);
   }
 };
@@ -198,7 +198,7 @@ struct CopyInstructions {
   void fields4(auto& c) {
     c(scans_all)
         .list(elsewhere, kCandidatesMax)
-        .list(used, kUsesMax, 52)(eviction_age_min)(dry_run);
+        .list(used, kAccessedBlocksMax, 52)(eviction_age_min)(dry_run);
   }
 };
 

@@ -12,11 +12,11 @@ namespace kvstore::wire {
 
 inline constexpr uint32_t kHitStatsSpacesMax = 1 << 16;
 // The hit statistics of all namespaces that no longer exist are summed under this placeholder id.
-inline constexpr const char* kEndedSpaces = "ended";
+inline constexpr const char* kDeletedNamespacesId = "ended";
 // A master buffers at most this many samples (keys or lookups) for its hit ratio estimates.
 inline constexpr uint32_t kSamplesMax = 1 << 17;
 // When recording a trace of lookups, the server buffers at most this many block ids.
-inline constexpr uint32_t kRecordedNamesMax = 1 << 20;
+inline constexpr uint32_t kTraceBlockIdsMax = 1 << 20;
 inline constexpr uint32_t kCountedKeysMax = 2 * kBatchBlocksMax;
 // A report of unreachable or failing nodes has at most this many nodes in each list.
 inline constexpr uint32_t kComplaintsMax = 4096;
@@ -258,7 +258,7 @@ struct Recorded {
   std::vector<RecordedMatch> matches;
   // `lost` is the number of lookups missing from the trace because the server's buffer was full.
   uint64_t lost = 0;
-  void fields(auto& c) { c.list(matches, kRecordedNamesMax, 16)(lost); }
+  void fields(auto& c) { c.list(matches, kTraceBlockIdsMax, 16)(lost); }
 };
 
 }  // namespace kvstore::wire

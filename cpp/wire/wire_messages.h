@@ -18,12 +18,12 @@ inline constexpr uint32_t kPartsMax = 1 << 22;
 // A block may be scattered over at most this many byte ranges of a node's memory.
 inline constexpr uint32_t kExtentsMax = 1 << 20;
 // A node's reply to a `Usage` request has at most this many counters.
-inline constexpr uint32_t kCountsMax = 256;
+inline constexpr uint32_t kUsageCountersMax = 256;
 // A put up to this size is sent as a single message.
 inline constexpr uint64_t kInlineBytesMax = 64 << 10;
 // For a put up to this size, the client may send the data right after its Reserve request, without
 // waiting for the reply.
-inline constexpr uint64_t kUnaskedBytesMax = 4 << 20;
+inline constexpr uint64_t kEagerWriteBytesMax = 4 << 20;
 // To offer RDMA, a node registers its memory with its NICs. It uses at most kNicsMax NICs, and
 // splits the memory into at most kPiecesMax pieces.
 inline constexpr uint32_t kNicsMax = 64, kPiecesMax = 4096;
@@ -548,7 +548,7 @@ struct UsageIs {
   static constexpr Type kType = Type::kUsageIs;
   std::vector<Count> counts;
   std::string pages;
-  void fields(auto& c) { c.list(counts, kCountsMax, 12)(pages); }
+  void fields(auto& c) { c.list(counts, kUsageCountersMax, 12)(pages); }
 };
 struct AuditIs {
   static constexpr Type kType = Type::kAuditIs;

@@ -63,7 +63,7 @@ Label label_in(std::string_view record) {
           std::string(fields[kModelField].substr(0, kModelBytesShown))};
 }
 
-std::string described_in(std::string_view record) {
+std::string described_namespace_id(std::string_view record) {
   const auto fields = fields_in(record);
   if (fields[kModelField] != "kvstore facts") return {};
   std::string digest;
@@ -77,7 +77,7 @@ std::string described_in(std::string_view record) {
 
 std::string digest_of(const Hello& hello) {
   const std::string digest = hello.digest.empty() ? hashed(hello.record) : hello.digest;
-  const bool proven = hello.digest.empty() && hello.record != kRecordOfTools;
+  const bool proven = hello.digest.empty() && hello.record != kAdminToolRecord;
   return hello.tenant.empty() || proven
              ? digest
              : hashed(std::string(kTokenPrefix) + hello.tenant + ":" + digest);

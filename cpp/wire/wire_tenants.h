@@ -13,7 +13,7 @@ inline constexpr uint32_t kTenantsMax = 1 << 16;  // At most this many tenants c
 inline constexpr uint64_t kNoQuota = UINT64_MAX;
 // A client's handshake normally describes its namespace. Admin tools have no namespace, so they
 // send this fixed string instead.
-inline constexpr std::string_view kRecordOfTools = "look";
+inline constexpr std::string_view kAdminToolRecord = "look";
 
 // Derives a tenant's token from the cluster token. `generation` is the number of times that the
 // tenant's token has been revoked.
@@ -33,7 +33,7 @@ Label label_in(std::string_view record);
 // An engine creates a dummy namespace to publish its settings (kvstore/demand.py). Given that
 // dummy's `record`, this function returns the id of the engine's real namespace. For any other
 // record it returns "".
-std::string described_in(std::string_view record);
+std::string described_namespace_id(std::string_view record);
 
 // Returns the id of the namespace that a client opens. An id that a tenant supplies is hashed with
 // the tenant's name, so that tenants cannot open each other's namespaces.

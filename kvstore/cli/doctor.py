@@ -285,7 +285,9 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
         )
         return
     try:
-        with kvstore.connect(about, _own(SPEC, node.token), token=node.token or None) as store:
+        with kvstore.connect(
+            about, _with_token_tenant(SPEC, node.token), token=node.token or None
+        ) as store:
             why, is_cluster = store.transport_reason, store.transport == "cluster"
             yield from _guarded("health", lambda: store_health(node))
             yield Finding(
@@ -304,11 +306,11 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
         yield from members(node)
         return
     yield member({"address": about, "reached_at": about}, node.token)
-    yield from tried_paths(about, _own(PROBE_SPEC, node.token), node.token)
-    yield from tried_nics(about, _own(SPEC, node.token), node.token)
+    yield from tried_paths(about, _with_token_tenant(PROBE_SPEC, node.token), node.token)
+    yield from tried_nics(about, _with_token_tenant(SPEC, node.token), node.token)
 
 
-def _own(spec: kvstore.BlockSpec, secret: bytes) -> kvstore.BlockSpec:
+def _with_token_tenant(spec: kvstore.BlockSpec, secret: bytes) -> kvstore.BlockSpec:
     """Returns a copy of `spec` with its tenant taken from the auth token.
 
     A tenant's token gives access only to that tenant's blocks.
@@ -325,7 +327,7 @@ def members(master: NodeAddress) -> Iterator[Finding]:
         return
     with ThreadPoolExecutor(MEMBERS_AT_ONCE) as threads:
         yield from threads.map(lambda node: member(node, master.token), nodes)
-        spec = _own(PROBE_SPEC, master.token)
+        spec = _with_token_tenant(PROBE_SPEC, master.token)
         several = [node["paths"] for node in nodes if node["paths"] and not node["restarting"]]
         for found in threads.map(lambda at: tried_paths(",".join(at), spec, master.token), several):
             yield from found
@@ -349,7 +351,7 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
     try:
         with kvstore.connect(
             ",".join(node.get("paths", ())) or node["reached_at"],
-            _own(PROBE_SPEC, secret),
+            _with_token_tenant(PROBE_SPEC, secret),
             token=secret or None,
             timeout_s=MEMBER_TIMEOUT_S,
         ) as store:

@@ -33,7 +33,7 @@ _BUDGET: Final = "KVSTORE_GPU_PIN_BUDGET_MIB"
 _PIN_ADVICE: Final = "Give the pool huge pages, or pin less of it with KVSTORE_GPU_PIN_MIB."
 _DRIVER_ADVICE: Final = "Look for Xid errors in dmesg, and reset the GPU or change the driver."
 _STAGED_ADVICE: Final = "Try again with KVSTORE_GPU_PATH=staged, and please report it."
-_WITHOUT: Final = {
+_MISSING_FEATURE_ADVICE: Final = {
     "kernel": "The CPU copies and reorders all blocks. The kernel needs a driver for CUDA 12.0.",
     "batches": "Each DMA copy is a call of the driver. Try another driver.",
     "pins": "The CPU copies all blocks. Check that the container or hypervisor lets CUDA pin.",
@@ -151,7 +151,7 @@ class _Steps:
         self._begin("torch beside transfers", "Check that torch and NCCL work without kvstore.")
         with populated_node(self._folder, *flags):
             ask(self._ranks, "connect", address, "shm")
-            yield from self._neighbours()
+            yield from self._compute_slowdowns()
             # This copy wakes the PCIe links from power saving before their speed is checked.
             ask(self._ranks, "plain_speed", True)
 
@@ -164,15 +164,19 @@ class _Steps:
         self._begin("a kernel of the driver", _DRIVER_ADVICE)
         ask(self._ranks, "launch")
         self._begin("pinning a page", _DRIVER_ADVICE)
-        yield _ability(self.name, ask(self._ranks, "try_pin"), _WITHOUT["pins"])
+        yield _combine_gpu_results(
+            self.name, ask(self._ranks, "try_pin"), _MISSING_FEATURE_ADVICE["pins"]
+        )
         self._begin("the self-test", f"Correct a variable that it names. {_STAGED_ADVICE}")
         tests = ask(self._ranks, "self_test")
         self._has_kernel = not any(test["kernel"] for test in tests)
         if settings.get("KVSTORE_GPU_PATH") == "staged":
             yield Finding(self.name, "note", "KVSTORE_GPU_PATH allows only plain copies")
             return
-        for ability, advice in _WITHOUT.items():
-            yield _ability(f"self-test: {ability}", [test[ability] for test in tests], advice)
+        for ability, advice in _MISSING_FEATURE_ADVICE.items():
+            yield _combine_gpu_results(
+                f"self-test: {ability}", [test[ability] for test in tests], advice
+            )
 
     def _pinning(self, costs: list[dict[str, float]]) -> Iterator[Finding]:
         if not all(cost["pinned_bytes"] for cost in costs):
@@ -200,7 +204,7 @@ class _Steps:
         self._begin(name)
         wrong = [" and ".join(each) for each in ask(self._ranks, "wrong_layouts")]
         whys = [each and f"pages of {each} came back with wrong bytes" for each in wrong]
-        return _ability(name, whys, _STAGED_ADVICE)
+        return _combine_gpu_results(name, whys, _STAGED_ADVICE)
 
     def _speeds(
         self, where: str, *, in_turn: bool = False, of_socket: bool = False
@@ -224,7 +228,7 @@ class _Steps:
                     )
                     yield beside_plain(f"{about}, no checksums", bare, plain, mend)
 
-    def _neighbours(self) -> Iterator[Finding]:
+    def _compute_slowdowns(self) -> Iterator[Finding]:
         found = ask(self._ranks, "slowdowns", len(self._ranks), str(self._folder / "meeting"))
         if not all(found):
             advice = "Run the doctor in the engine's environment."
@@ -236,7 +240,7 @@ class _Steps:
             yield at_most(about, percents, _SLOWDOWN_PERCENT_MAX, "% slower", advice)
 
 
-def _ability(about: str, whys: Sequence[str], advice: str) -> Finding:
+def _combine_gpu_results(about: str, whys: Sequence[str], advice: str) -> Finding:
     """Combines the results of all GPUs into one finding.
 
     `whys[i]` says why GPU i failed the check. It is empty if that GPU passed.

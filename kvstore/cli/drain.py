@@ -70,7 +70,7 @@ def drain_command(
             if as_json:
                 print_json({"cancelled": True})
             return
-        stage, moved, left, only_here = _follow(node, token)
+        stage, moved, left, only_here = _run_drain(node, token)
         if stage != "done":
             _core.drain_at(node, token, "cancel", TIMEOUT_NS)
             raise NodeUnavailable(f"{node} was not drained: {FAILURES[stage]}")
@@ -121,7 +121,7 @@ def _dry_run(node: str, token: bytes, *, as_json: bool) -> int:
     return 0 if safe else 1
 
 
-def _follow(node: str, token: bytes) -> _core.DrainProgress:
+def _run_drain(node: str, token: bytes) -> _core.DrainProgress:
     """Starts the drain, shows a progress bar until it ends, and returns the final counts."""
     console = Console(stderr=True)
     columns = ("draining", BarColumn(), MofNCompleteColumn(), "blocks", TimeElapsedColumn())

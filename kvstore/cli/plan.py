@@ -152,7 +152,7 @@ def plan_command(
             size, on_ssd = _model_bytes(model, dtype, token_bytes), ssd_price is not None
             if policy not in (None, *POLICIES):
                 raise InvalidArgument(f"--policy {policy}; use one of {', '.join(POLICIES)}")
-            today = _today(dram, ssd, on_ssd=on_ssd)
+            today = _current_capacities(dram, ssd, on_ssd=on_ssd)
             own = None if engine_cache is None else parse_bytes(engine_cache, "--engine-cache")
             path = find_trace(trace, None)
             read = open_trace(path, block_tokens, time_unit, rate, model)
@@ -207,7 +207,7 @@ def _model_bytes(model: str | None, dtype: str | None, given: str | None) -> Mod
     return ModelBytes(parse_bytes(given, "--token-bytes"))
 
 
-def _today(dram: str | None, ssd: str | None, *, on_ssd: bool) -> tuple[int, int]:
+def _current_capacities(dram: str | None, ssd: str | None, *, on_ssd: bool) -> tuple[int, int]:
     if dram is None and (ssd is not None or on_ssd):
         raise InvalidArgument("an SSD tier needs a DRAM pool; give --dram too")
     return parse_bytes(dram, "--dram") if dram else 0, parse_bytes(ssd, "--ssd") if ssd else 0

@@ -36,7 +36,7 @@ from kvstore.text import NAMES_SHOWN, ROWS_SHOWN
 EXIT_UNHEALTHY: Final = 1
 
 
-class _Look(NamedTuple):
+class _Snapshot(NamedTuple):
     health: Health
     demand: Demand | None
     tenants: list[dict[str, Any]]
@@ -71,7 +71,7 @@ def stat_command(
         if check and watch:
             raise InvalidArgument("--check looks once, and --watch does not end; give one of them")
         address, token = store_address(connect, master), parse_token(token_file)
-        look = _look(address, token)
+        look = _take_snapshot(address, token)
         if as_json:
             _warn_of_splits(look.demand)
             print_json(_fields(look))
@@ -85,7 +85,7 @@ def stat_command(
         raise typer.Exit(EXIT_UNHEALTHY)
 
 
-def _look(address: str, token: bytes) -> _Look:
+def _take_snapshot(address: str, token: bytes) -> _Snapshot:
     try:
         health = health_at(address, token)
     except NodeUnavailable as error:
@@ -100,15 +100,15 @@ def _look(address: str, token: bytes) -> _Look:
     except NodeRefused:  # Servers older than release 0.3 reject the request for hit statistics.
         demand = None
     tenants = call(health.servers, token, {"do": "list"})["tenants"] if health.masters else []
-    return _Look(health, demand, tenants)
+    return _Snapshot(health, demand, tenants)
 
 
-def _watch(look: _Look, address: str, token: bytes) -> None:
+def _watch(look: _Snapshot, address: str, token: bytes) -> None:
     with Live(Group(*_parts(look, None)), auto_refresh=False) as live:
         while True:
             time.sleep(1)
             before = {node["address"]: node["requested"] for node in look.health.nodes}
-            look = _look(address, token)
+            look = _take_snapshot(address, token)
             live.update(Group(*_parts(look, before)), refresh=True)
 
 
@@ -120,7 +120,7 @@ def _warn_of_splits(demand: Demand | None) -> None:
         note(f"warning: and {len(rest):,} more; kvstore explain --json has all")
 
 
-def _fields(look: _Look) -> dict[str, Any]:
+def _fields(look: _Snapshot) -> dict[str, Any]:
     health, demand, tenants = look
     return {
         "health": health.fields(),
@@ -139,7 +139,7 @@ def _older_hit_ratio(sums: dict[str, int]) -> dict[str, float | None]:
     return {"hit_ratio": ratio, "hit_ratio_period_s": None, "recent": None}
 
 
-def _parts(look: _Look, before: dict[str, int] | None) -> Iterator[RenderableType]:
+def _parts(look: _Snapshot, before: dict[str, int] | None) -> Iterator[RenderableType]:
     health, demand, tenants = look
     yield Text(headline(health.problems), "bold red" if health.problems else "bold green")
     for number, (sentence, problem) in enumerate(by_cause(health.problems), 1):

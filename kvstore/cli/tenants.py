@@ -167,16 +167,16 @@ def revoke(
     print(f"{name}: the token is revoked; kvstore tenants token --connect {master} prints the next")
 
 
-def _bound(what: str) -> Any:
+def _quota_option(what: str) -> Any:
     return typer.Option(metavar="SIZE|none", help=f"The most {what}.", show_default="unchanged")
 
 
 @tenants_app.command()
 def quota(
     tenant: TenantName,
-    dram: Annotated[str | None, _bound("in DRAM while others need room")] = None,
-    ssd: Annotated[str | None, _bound("on SSDs that are full")] = None,
-    pinned: Annotated[str | None, _bound("that may be pinned")] = None,
+    dram: Annotated[str | None, _quota_option("in DRAM while others need room")] = None,
+    ssd: Annotated[str | None, _quota_option("on SSDs that are full")] = None,
+    pinned: Annotated[str | None, _quota_option("that may be pinned")] = None,
     connect: ConnectMasters = None,
     master: AsMaster = None,
     token_file: ClusterToken = None,
@@ -276,7 +276,7 @@ def clear(
             and tenant in (None, space["tenant"])
             and model in (None, space["model"])
         ]
-        unheard = [] if name else _unheard(master, secret)
+        unheard = [] if name else _unreported_nodes(master, secret)
         if not spaces and not unheard:
             raise InvalidArgument("no namespace matches; kvstore namespaces list shows them")
         if name and len(spaces) > 1:
@@ -305,7 +305,7 @@ def clear(
             )
 
 
-def _unheard(master: str, secret: bytes) -> list[str]:
+def _unreported_nodes(master: str, secret: bytes) -> list[str]:
     """Returns the nodes that have not contacted the master since the master started.
 
     Such a node could hold blocks of any namespace. Masters before release 0.5 do not support this

@@ -22,7 +22,7 @@ DIALECTS: Final = {MESSAGES: chat_of_messages, RESPONSES: chat_of_responses}
 TEMPLATED: Final = ("documents", "reasoning_effort")
 _GENERATED: Final = re.compile(rb'"(?:completion|output)_tokens":\s*(\d{1,9})')
 _RESPONSE: Final = re.compile(rb'"id":\s*"([\w-]{1,200})"')
-_GREETING: Final = re.compile(rb"event: response\.(?:created|queued|in_progress)\n[^\n]*\n\n")
+_STATUS_EVENT: Final = re.compile(rb"event: response\.(?:created|queued|in_progress)\n[^\n]*\n\n")
 _BACKGROUND: Final = re.compile(rb'"background":\s*true')
 _ERROR: Final = re.compile(rb'(?:event: error\n)?data: (\{(?:"type": ?"error", ?)?"error".*)')
 _ERROR_TYPES: Final = {
@@ -170,7 +170,7 @@ def for_decode(text: bytes, params: Body) -> bytes:
 def past_greeting(beginning: bytes) -> bytes:
     """Strips the status events that a /v1/responses stream sends before its first token."""
     at = 0
-    while found := _GREETING.match(beginning, at):
+    while found := _STATUS_EVENT.match(beginning, at):
         at = found.end()
     return beginning[at:]
 

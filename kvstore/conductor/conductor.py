@@ -139,20 +139,20 @@ class Conductor:
         self._rng = random.Random(options.seed)
         self._busy_until_s = [0.0] * options.prefill_instances
         self._sending_until_s = [0.0] * options.prefill_instances
-        # `_coming[i]` is the number of unfinished requests assigned to decode instance i.
-        self._coming = [0] * options.decode_instances
+        # `_assigned_requests[i]` counts the unfinished requests assigned to decode instance i.
+        self._assigned_requests = [0] * options.decode_instances
         self._decoding = [0] * options.decode_instances
-        # `_contexts[i]` is the total prompt length of the requests now decoding on instance i.
-        self._contexts = [0] * options.decode_instances
+        # `_context_tokens[i]` is the total prompt length of the requests decoding on instance i.
+        self._context_tokens = [0] * options.decode_instances
         self._forecasts = [DecodeForecast(DECODE_S) for _ in range(options.decode_instances)]
 
     def make_room(self, instance: int) -> None:
         """Extends the per-instance lists for a new engine, so that `instance` is a valid index."""
-        while len(self._coming) <= instance:
+        while len(self._assigned_requests) <= instance:
             self.prefixes.grow()
             for times_s in (self._busy_until_s, self._sending_until_s):
                 times_s.append(0.0)
-            for counts in (self._coming, self._decoding, self._contexts):
+            for counts in (self._assigned_requests, self._decoding, self._context_tokens):
                 counts.append(0)
             self._forecasts.append(DecodeForecast(DECODE_S))
 
@@ -164,9 +164,9 @@ class Conductor:
         `tokens` is the prompt's length, and `keys` lists its block keys. If the request is
         admitted, the scheduler immediately updates the chosen instance's load and cached blocks.
         """
-        options, view = self.options, outlook or self._as_planned(now)
+        options, view = self.options, outlook or self._predicted_outlook(now)
         remembered = self.prefixes.match(keys)
-        near = self._near(tokens, remembered, view)
+        near = self._local_prefill_instances(tokens, remembered, view)
         split = bool(view.decode) and not near
         places = list(near or view.prefill)
         if outlook is not None and options.router in ("cache_aware", "kvcache_centric"):
@@ -179,7 +179,7 @@ class Conductor:
         prefilled_s = begin_s + latency_s
         ttft_s = prefilled_s - now + (view.handover_s if split else 0.0)
         pool = view.decode if split else [chosen.instance]
-        decode = min(pool, key=lambda i: self._coming[i] + view.others.get(i, 0))
+        decode = min(pool, key=lambda i: self._assigned_requests[i] + view.others.get(i, 0))
         decoding = sum(self._decoding[i] for i in pool)
         forecast = sum(self._forecasts[i].at(prefilled_s, view.decode_s) for i in pool)
         refused = refuse_on_arrival(
@@ -191,9 +191,9 @@ class Conductor:
         )
         if refused is None:
             self._busy_until_s[chosen.instance] = begin_s + busy_s
-            self._send(now, chosen, view.cost)
+            self._occupy_source_link(now, chosen, view.cost)
             self.prefixes.add(chosen.instance, keys)
-            self._coming[decode] += 1
+            self._assigned_requests[decode] += 1
             self._forecasts[decode].start(prefilled_s)
         known = remembered[chosen.instance]
         return Decision(chosen, decode, refused, prefilled_s, split, ttft_s, view, routes, known)
@@ -205,7 +205,7 @@ class Conductor:
         """
         instance, view = decision.decode, decision.outlook
         requests = self._decoding[instance] + view.others.get(instance, 0) + 1
-        after_s = view.cost.step(requests, self._contexts[instance] + tokens)
+        after_s = view.cost.step(requests, self._context_tokens[instance] + tokens)
         refused = refuse_after_prefill(
             self.options.admission,
             self.options.objectives,
@@ -213,7 +213,7 @@ class Conductor:
         )
         if refused is None:
             self._decoding[instance] += 1
-            self._contexts[instance] += tokens
+            self._context_tokens[instance] += tokens
         else:
             self.given_up(decision)
         return refused
@@ -221,7 +221,7 @@ class Conductor:
     def finished(self, decision: Decision, tokens: int) -> None:
         """Records that a request has stopped decoding."""
         self._decoding[decision.decode] -= 1
-        self._contexts[decision.decode] -= tokens
+        self._context_tokens[decision.decode] -= tokens
         self.given_up(decision)
 
     def evicted(self, instance: int, keys: Sequence[Hashable]) -> None:
@@ -234,7 +234,7 @@ class Conductor:
         The prefill load is the longest queueing delay divided by the TTFT limit. The decode load is
         the predicted time between tokens divided by its limit.
         """
-        view, objectives = self._as_planned(now), self.options.objectives
+        view, objectives = self._predicted_outlook(now), self.options.objectives
         return (
             max(view.queues_s.values()) / objectives.ttft_s,
             self._pool_tbt(sum(self._decoding), view.decode, view) / objectives.tbt_s,
@@ -242,18 +242,20 @@ class Conductor:
 
     def given_up(self, decision: Decision) -> None:
         """Stops counting an admitted request as load on its decode engine."""
-        self._coming[decision.decode] -= 1
+        self._assigned_requests[decision.decode] -= 1
         self._forecasts[decision.decode].finish(decision.prefilled_s)
 
-    def _as_planned(self, now: float) -> Outlook:
+    def _predicted_outlook(self, now: float) -> Outlook:
         return Outlook(
             prefill=range(len(self._busy_until_s)),
-            decode=range(len(self._coming)),
+            decode=range(len(self._assigned_requests)),
             queues_s={i: max(0.0, busy - now) for i, busy in enumerate(self._busy_until_s)},
             cost=self.options.cost,
         )
 
-    def _near(self, tokens: int, remembered: Sequence[int], view: Outlook) -> list[int]:
+    def _local_prefill_instances(
+        self, tokens: int, remembered: Sequence[int], view: Outlook
+    ) -> list[int]:
         """Returns the decode instances that may prefill this prompt themselves.
 
         An instance qualifies if it would have to compute fewer than `local_tokens` prompt tokens.
@@ -290,7 +292,7 @@ class Conductor:
         routes = expect(router, prompt, candidates, view.cost) if view.compared else []
         return named(chosen), [named(each) for each in routes[: len(own)]]
 
-    def _send(self, now: float, chosen: Route, cost: CostModel) -> None:
+    def _occupy_source_link(self, now: float, chosen: Route, cost: CostModel) -> None:
         """If the prefix is copied from another instance, marks that instance's network link as busy
         for the duration of the copy.
         """
@@ -307,4 +309,4 @@ class Conductor:
         """
         requests += sum(view.others.get(i, 0) for i in pool)
         beside = -(-(requests + 1) // len(pool))
-        return view.cost.step(beside, sum(self._contexts[i] for i in pool) / len(pool))
+        return view.cost.step(beside, sum(self._context_tokens[i] for i in pool) / len(pool))

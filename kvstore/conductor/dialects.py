@@ -16,7 +16,7 @@ from kvstore.conductor.media import Medium, pieces_of, text_of
 Body = dict[str, Any]
 # vLLM drops system prompt text that starts with this string, as it differs in every request.
 _BILLING: Final = "x-anthropic-billing-header"
-_OF_FUNCTION: Final = ("name", "description", "parameters", "strict", "defer_loading")
+_FUNCTION_FIELDS: Final = ("name", "description", "parameters", "strict", "defer_loading")
 
 
 def _object(value: Any) -> Body:
@@ -49,7 +49,7 @@ def _content(content: Any) -> Any:
 
 
 def _tool(fields: Body) -> Body:
-    return {"type": "function", "function": {n: fields[n] for n in _OF_FUNCTION if n in fields}}
+    return {"type": "function", "function": {n: fields[n] for n in _FUNCTION_FIELDS if n in fields}}
 
 
 def _call(call_id: Any, name: Any, arguments: Any) -> Body:

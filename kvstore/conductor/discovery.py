@@ -30,7 +30,7 @@ class Discovery:
         self._named = self._read()
         self._resolved: dict[str, list[str]] = {}
         # The last error for each DNS name or file is remembered, so that it is logged only once.
-        self._troubles: dict[str, str] = {}
+        self._last_errors: dict[str, str] = {}
 
     async def engines(self) -> dict[str, str]:
         """Returns a map from each current engine's URL to its role."""
@@ -70,9 +70,9 @@ class Discovery:
         return [parts._replace(netloc=host + port).geturl() for host in hosts]
 
     def _report(self, source: str, trouble: str) -> None:
-        if trouble and trouble != self._troubles.get(source):
+        if trouble and trouble != self._last_errors.get(source):
             self._log.write("warning", "the engines stay as they were", {"reason": trouble})
-        self._troubles[source] = trouble
+        self._last_errors[source] = trouble
 
 
 def _listed(file: Path) -> list[tuple[str, str]]:

@@ -272,7 +272,7 @@ class Dispatcher:
         try:
             yield flight
         except asyncio.CancelledError:  # The client has disconnected.
-            in_vain = self._waited_in_vain(context, decision, engine, flight)
+            in_vain = self._was_overdue(context, decision, engine, flight)
             if in_vain and engine.health.count_abandoned():
                 self._fleet.observe(engine, Event.NO_TOKENS)
             raise
@@ -282,7 +282,7 @@ class Dispatcher:
                 # The scheduler expected this prefill to cache new blocks, but it never finished.
                 self._conductor.evicted(engine.number, prompt.keys[decision.known_blocks :])
 
-    def _waited_in_vain(
+    def _was_overdue(
         self, context: RequestContext, decision: Decision, engine: Engine, flight: Flight
     ) -> bool:
         """Returns whether the engine was late with the first token when the client disconnected.

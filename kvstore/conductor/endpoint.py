@@ -116,7 +116,7 @@ class Endpoint:
         self._recallable: dict[asyncio.Future[EngineFailed], tuple[int, str]] = {}
         self._answering: set[ClientResponse] = set()
         # Responses and chunks are counted, so that `probe` can tell a busy engine from a hung one.
-        self._signs = 0
+        self._activity_count = 0
         self._renders, self._renders_known_until_s = False, 0.0
         self.sent = 0  # `sent` is the number of client requests sent to this engine so far.
         # `computes_health` is True for SGLang, whose /health is slow because it generates a token.
@@ -154,7 +154,7 @@ class Endpoint:
             self._waiting.remove(ended)
             self._recallable.pop(ended, None)
             begun.cancel()
-        self._signs += 1
+        self._activity_count += 1
         self._answering.add(upstream)
         stack.callback(self._answering.remove, upstream)
         if kind := _failure_of_status(upstream.status):
@@ -185,7 +185,7 @@ class Endpoint:
             self._url + request.raw_path,
             # BytesIO makes aiohttp send a large body in chunks.
             data=io.BytesIO(body) if body else None,
-            headers=self._marked(forwarded(request)),
+            headers=self._with_via_header(forwarded(request)),
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
             allow_redirects=False,
         )
@@ -196,7 +196,7 @@ class Endpoint:
             first += (piece := await upstream.content.readany())
         return upstream, first
 
-    def _marked(self, headers: Headers) -> Headers:
+    def _with_via_header(self, headers: Headers) -> Headers:
         """Adds the conductor's Via header, which is used to detect forwarding loops.
 
         aiohttp would add this header by itself, but only if the client sent no Via header.
@@ -210,7 +210,7 @@ class Endpoint:
         except TROUBLE as error:
             raise _failure(error) from None
         finally:
-            self._signs += 1
+            self._activity_count += 1
 
     async def rest(self, upstream: ClientResponse, first: bytes) -> bytes:
         """Reads the rest of the body, and returns it appended to `first`. Raises EngineFailed."""
@@ -223,7 +223,9 @@ class Endpoint:
         """Sends a GET request. The result has status 0 after a timeout or a connection error."""
         try:
             async with self._session.get(
-                self._url + path, headers=self._marked(headers), timeout=ClientTimeout(PAGE_S)
+                self._url + path,
+                headers=self._with_via_header(headers),
+                timeout=ClientTimeout(PAGE_S),
             ) as answer:
                 return Page(answer.status, await answer.read(), headers_of(answer))
         except TROUBLE:  # If the engine is down, the periodic health check will notice.
@@ -276,7 +278,7 @@ class Endpoint:
                 if answer.status != 200:
                     return None
                 found = await answer.json(content_type=None)
-                self._signs += 1
+                self._activity_count += 1
                 return [int(token) for token in found[field]]
         except TROUBLE as error:
             raise _failure(error) from None
@@ -291,7 +293,7 @@ class Endpoint:
         If the engine hangs, this method aborts all requests that are open there. If it only refuses
         new connections, the open requests are kept, because they may still finish.
         """
-        signs, asked = self._signs, asyncio.ensure_future(self._health())
+        signs, asked = self._activity_count, asyncio.ensure_future(self._health())
         try:
             late_s = min(late_s, SILENCE_S)
             if not await finishes_within(asked, late_s):
@@ -305,7 +307,7 @@ class Endpoint:
                 waited_s, limit_s = limit_s, limit_s + SILENCE_S
             asked.result()
         except asyncio.TimeoutError:
-            if self._signs > signs:
+            if self._activity_count > signs:
                 return  # /health timed out, but other responses kept coming, so the engine is busy.
             for ended in self._waiting:
                 if not ended.done():

@@ -25,7 +25,7 @@ DECODE_COLUMNS: Final = ("requests", "context_tokens", "seconds")
 LENGTHS_MIN: Final = 3  # A quadratic fit needs at least three different prompt lengths.
 OFF_MAX: Final = 0.25  # A fit is rejected if its median relative error exceeds this limit.
 # A regression term is dropped if it explains less than a millionth of the measured time.
-_NOTHING: Final = 1e-6
+_TERM_SHARE_MIN: Final = 1e-6
 Rows = npt.NDArray[np.float64]
 
 
@@ -92,7 +92,7 @@ def factors_of(
     while True:
         scale = np.abs(columns[:, used]).max(axis=0)
         found = np.linalg.lstsq(columns[:, used] / scale, seconds / units, rcond=rcond)[0]
-        if len(used) == 1 or (found >= _NOTHING).all():
+        if len(used) == 1 or (found >= _TERM_SHARE_MIN).all():
             break
         used.pop(int(found.argmin()))
     factors = [0.0] * len(terms)

@@ -319,7 +319,7 @@ class Fleet:
             except Exception as error:  # An uncaught error would end this monitoring task silently.
                 self.observe(engine, Event.FAILED, f"its health cannot be asked for: {error!r}")
             else:
-                self._passed(engine)
+                self._on_probe_passed(engine)
             await asyncio.sleep(min(REPROBE_S, WATCH_S))
             woken = asyncio.ensure_future(engine.suspected.wait())
             try:
@@ -327,7 +327,7 @@ class Fleet:
             finally:
                 woken.cancel()
 
-    def _passed(self, engine: Engine) -> None:
+    def _on_probe_passed(self, engine: Engine) -> None:
         now = self._clock()
         if self.state(engine) is State.DOWN and now - engine.passed_s > FORGET_S:
             self.forget_cache(engine)
@@ -364,7 +364,7 @@ class Fleet:
                 engine.generating_s = self._clock()
             engine.metrics = metrics
         if paused or engine.metrics.asleep:
-            self._sleeps(engine)
+            self._mark_asleep(engine)
         elif paused is not None:
             if engine.says_asleep:
                 engine.queue.resumed(self._clock())
@@ -383,7 +383,7 @@ class Fleet:
         engine.sleep_pages = [path for path in paths if path in silent or said[path] is not None]
         return True if any(said.values()) else None if silent else False
 
-    def _sleeps(self, engine: Engine) -> None:
+    def _mark_asleep(self, engine: Engine) -> None:
         """Marks an engine as asleep, and moves its stuck requests to other engines if possible."""
 
         def served_elsewhere(model: str) -> bool:

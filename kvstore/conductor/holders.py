@@ -80,18 +80,18 @@ class Holders:
         )
         self._masters = Masters(addresses, ca, REPLICATE_S, log)
         self._trouble = self._copy_trouble = ""
-        self._answers = False  # `_answers` is True if the last call to the master succeeded.
+        self._master_up = False  # `_master_up` is True if the last call to the master succeeded.
         self._background: list[asyncio.Future[None]] = []
         # `_specs` maps each namespace id to the settings needed to compute its block keys.
         self._specs: dict[bytes, BlockSpec] = {}
         self._nodes: list[pb.Node] = []
-        # `_strays` has the node addresses that were already logged as unknown to the master.
-        self._strays: set[str] = set()
+        # `_unknown_nodes` has the node addresses that were already logged as unknown to the master.
+        self._unknown_nodes: set[str] = set()
         self._replicating: dict[tuple[str, bytes], asyncio.Future[None]] = {}
         # `replicated` counts the prefixes for which the master has ordered at least one copy.
         self.replicated = 0
 
-    def _within(self, timeout_s: float) -> dict[str, Any]:
+    def _call_options(self, timeout_s: float) -> dict[str, Any]:
         """Returns the keyword arguments of a gRPC call: its timeout and any auth token."""
         secret = self._token.secrets[0]
         metadata = [("authorization", bearer(secret))] if secret else None
@@ -115,7 +115,7 @@ class Holders:
         while True:
             await asyncio.sleep(RETRY_S)
             waited_s += RETRY_S
-            if waited_s >= LOOK_S or not self._answers:
+            if waited_s >= LOOK_S or not self._master_up:
                 waited_s = 0.0
                 await self.look()
 
@@ -128,37 +128,37 @@ class Holders:
         while True:
             await asyncio.sleep(COMPARE_S)
             stub = self._masters.stub
-            better = await self._masters.find_better(self._within(LOOK_MOST_S))
+            better = await self._masters.find_better(self._call_options(LOOK_MOST_S))
             if better is not None and stub is self._masters.stub:
                 fields = {"left": self._masters.address}
                 self._log.write("warning", "another master hears more of the nodes", fields)
-                self._leave(better)
+                self._switch_master(better)
                 await self.look()
 
-    def _leave(self, index: int | None = None) -> None:
+    def _switch_master(self, index: int | None = None) -> None:
         """Switches to another master. Prefix lookups are skipped until its node list arrives."""
         self._masters.fail_over(index)
-        self._nodes, self._answers = [], False
+        self._nodes, self._master_up = [], False
 
     async def look(self) -> None:
         """Fetches the lists of nodes and namespaces from the first master that answers."""
         for left in reversed(range(len(self._masters.addresses))):
-            stub, within = self._masters.stub, self._within(LOOK_MOST_S)
+            stub, within = self._masters.stub, self._call_options(LOOK_MOST_S)
             try:
                 nodes = await stub.ListNodes(pb.ListNodesRequest(), **within)
                 namespaces = await stub.ListNamespaces(pb.ListNamespacesRequest(), **within)
             except TROUBLE as error:
-                self._lose(stub, error, quiet=left > 0)
+                self._on_call_failed(stub, error, quiet=left > 0)
             else:
                 if stub is self._masters.stub:
                     self._learn(nodes, namespaces)
                     return
 
     def _learn(self, nodes: Any, namespaces: Any) -> None:
-        if not self._answers and len(self._masters.addresses) > 1:
+        if not self._master_up and len(self._masters.addresses) > 1:
             self._log.write("info", "using a master", {"master": self._masters.address})
-        self._answers = True
-        specs = {each.id: _readable(each) for each in namespaces.namespaces}
+        self._master_up = True
+        specs = {each.id: _spec_of(each) for each in namespaces.namespaces}
         self._specs = {name: spec for name, spec in specs.items() if spec is not None}
         self._nodes = list(nodes.nodes)
 
@@ -187,7 +187,7 @@ class Holders:
         # Block keys can be computed only for engines with a known namespace.
         if not known:
             return Held()
-        self._name_strays(known)
+        self._warn_of_unknown_nodes(known)
         sources = {each: self._sources(each, engines) for each in known}
         kind_of = {e: tuple((s.namespace, s.groups[:1]) for s in sources[e]) for e in known}
         kinds = {kind_of[each]: sources[each] for each in known}
@@ -195,7 +195,7 @@ class Holders:
         try:
             found = await asyncio.gather(*(self._match(stub, s, tokens) for s in kinds.values()))
         except TROUBLE as error:
-            self._lose(stub, error)
+            self._on_call_failed(stub, error)
         # After a failover, drop the old master's reply. Its node numbers are no longer valid.
         if stub is not self._masters.stub:
             return Held()
@@ -238,7 +238,7 @@ class Holders:
             for keys in chains:
                 asked = pb.ReplicateRequest(keys=keys, node=node)
                 ordered += (
-                    await self._masters.stub.Replicate(asked, **self._within(REPLICATE_S))
+                    await self._masters.stub.Replicate(asked, **self._call_options(REPLICATE_S))
                 ).ordered
         except grpc.aio.AioRpcError as error:
             if error.code().name != self._copy_trouble:
@@ -277,7 +277,7 @@ class Holders:
         sources = [each for each in sources if each.namespace in self._specs]
         if not sources:
             return {}
-        size, within = self._groups(sources[0])[0][1], self._within(ANSWER_S)
+        size, within = self._groups(sources[0])[0][1], self._call_options(ANSWER_S)
         chains = [
             self._keys(each, tokens, primary=True)[0].tobytes()
             for each in sources
@@ -295,22 +295,22 @@ class Holders:
             return [node for node in self._nodes if node.address == engine.node]
         return [node for node in self._nodes if engine.host and node.host == engine.host]
 
-    def _name_strays(self, engines: Collection[Identity]) -> None:
+    def _warn_of_unknown_nodes(self, engines: Collection[Identity]) -> None:
         """Warns once if the master does not know an engine's configured store node.
 
         Block placement and routing both ignore an unknown node.
         """
         for node in {each.node for each in engines if each.node and not self._nodes_of(each)}:
-            if node not in self._strays:
-                self._strays.add(node)
+            if node not in self._unknown_nodes:
+                self._unknown_nodes.add(node)
                 fields = {"node": node, "known": " ".join(each.address for each in self._nodes)}
                 self._log.write("warning", "an engine names a node that the master lacks", fields)
 
-    def _lose(self, stub: Any, error: BaseException, quiet: bool = False) -> None:
+    def _on_call_failed(self, stub: Any, error: BaseException, quiet: bool = False) -> None:
         """Switches to the next master after a failed call, if no other call has done so yet."""
         if stub is not self._masters.stub:
             return
-        self._leave()
+        self._switch_master()
         if quiet:
             return
         why = error.details() if isinstance(error, grpc.aio.AioRpcError) else "it took too long"
@@ -343,7 +343,7 @@ def _leading_runs(chains: Sequence[Any]) -> dict[int, int]:
     return runs
 
 
-def _readable(namespace: pb.Namespace) -> BlockSpec | None:
+def _spec_of(namespace: pb.Namespace) -> BlockSpec | None:
     """Returns a namespace's BlockSpec, or None if the conductor cannot compute the namespace's
     block keys, for example because they use a secret salt.
     """

@@ -123,7 +123,7 @@ class Learner:
         # The time of a KV handover is modelled as a fixed cost plus a cost per token.
         self.handover = Formula([start.prefill_s + start.step_s, load_s])
         self._decodes_s: deque[float] = deque(maxlen=WINDOW)
-        self._prompts_s = start.prefill_s
+        self._mean_prefill_s = start.prefill_s
 
     @property
     def knows_ttft(self) -> bool:
@@ -138,7 +138,7 @@ class Learner:
     @property
     def usual_prefill_s(self) -> float:
         """Returns the average prefill time, as an estimate for prompts of unknown length."""
-        return self._prompts_s
+        return self._mean_prefill_s
 
     def cost(self) -> CostModel:
         """Returns the cost model with the coefficients that have been learned so far."""
@@ -165,7 +165,7 @@ class Learner:
         """
         self.prefill.observe(terms, seconds)
         if not terms[-1]:
-            self._prompts_s += (seconds / terms[0] - self._prompts_s) / 4
+            self._mean_prefill_s += (seconds / terms[0] - self._mean_prefill_s) / 4
 
     def handover_s(self, tokens: int) -> float:
         """Predicts the time from the end of a prefill to the decode engine's first token."""

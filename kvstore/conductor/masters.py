@@ -60,10 +60,12 @@ class Masters:
         None. `within` has the keyword arguments for the gRPC calls.
         """
         current = self._index
-        heard = await asyncio.gather(*(self._nodes_heard(each, within) for each in self.addresses))
+        heard = await asyncio.gather(
+            *(self._count_live_nodes(each, within) for each in self.addresses)
+        )
         return heard.index(max(heard)) if 0 <= heard[current] < max(heard) else None
 
-    async def _nodes_heard(self, address: str, within: Mapping[str, Any]) -> int:
+    async def _count_live_nodes(self, address: str, within: Mapping[str, Any]) -> int:
         """Returns how many live nodes the master at `address` sees, or -1 if it does not answer."""
         async with self._open(address) as channel:
             stub: Any = pb_grpc.MasterStub(channel)

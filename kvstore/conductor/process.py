@@ -39,7 +39,7 @@ def run_conductor(
     """
     parse_seconds(drain_s, "drain_s", zero=True)
     split_address(listen, "listen")
-    _allow_connections()
+    _raise_file_limit()
     asyncio.run(_run(options, listen, metrics, drain_s, Log(err, "text", "conductor")))
 
 
@@ -50,7 +50,7 @@ async def _run(
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, signals.put_nowait, number)
     proxy = Proxy(options, log)
-    logging.getLogger("aiohttp.server").addFilter(_is_ours)
+    logging.getLogger("aiohttp.server").addFilter(_should_log)
     runner = web.AppRunner(
         proxy.app,
         access_log=None,
@@ -98,13 +98,13 @@ async def _drain(proxy: Proxy, signals: asyncio.Queue[int], drain_s: float, log:
     return proxy.answers
 
 
-def _is_ours(record: logging.LogRecord) -> bool:
+def _should_log(record: logging.LogRecord) -> bool:
     """Hides aiohttp's messages about malformed requests, so that a client cannot flood the log."""
     error = record.exc_info[1] if record.exc_info else None
     return not isinstance(error, HttpProcessingError | web.RequestPayloadError)
 
 
-def _allow_connections() -> None:
+def _raise_file_limit() -> None:
     """Increases the limit on file descriptors, because each request needs at least two."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:

@@ -65,7 +65,7 @@ class Queue:
         self.others_running = self.others_waiting = 0
         self._last_s = 0.0  # `_last_s` is the time when the most recent prefill finished.
         # Prefill timings from before this time are discarded, because other work distorted them.
-        self._unseen_s = -1.0
+        self._distorted_until_s = -1.0
         self._burst: _Burst | None = None
 
     def add(self, flight: Flight) -> None:
@@ -74,7 +74,7 @@ class Queue:
             other.alone = flight.alone = False
         self.flights[flight] = None
         if not flight.timed and not flight.handed:
-            self._unseen_s = max(self._unseen_s, flight.due_s)
+            self._distorted_until_s = max(self._distorted_until_s, flight.due_s)
 
     def report(self, running: int, waiting: int, ours: int) -> None:
         """Records how many requests other clients have sent directly to the engine.
@@ -104,7 +104,7 @@ class Queue:
         self._last_s = now
         # The TTFT of a media request includes a download, so it is useless for predictions.
         if flight.has_media:
-            self._unseen_s = max(self._unseen_s, now)
+            self._distorted_until_s = max(self._distorted_until_s, now)
         if not self._waiting(now):
             self._close_burst()
 
@@ -112,7 +112,7 @@ class Queue:
         """Counts the newly arrived tokens of a response, to measure the time between tokens."""
         flight.steps += tokens
         if flight.timed and flight.steps >= STEPS:
-            terms = [1, len(self.flights) + self.others_running, self._contexts()]
+            terms = [1, len(self.flights) + self.others_running, self._context_tokens()]
             flight.learner.step.observe(terms, (now - flight.stepped_s) / flight.steps)
             flight.steps, flight.stepped_s = 0, now
 
@@ -123,7 +123,7 @@ class Queue:
         del self.flights[flight]
         if flight.first_s is None:
             # An aborted prefill may have delayed other prefills, so discard their timings.
-            self._unseen_s = max(self._unseen_s, now)
+            self._distorted_until_s = max(self._distorted_until_s, now)
         elif flight.timed:
             # Record the decode time only if the response had more than one token.
             if flight.steps or flight.stepped_s > flight.first_s:
@@ -140,7 +140,11 @@ class Queue:
         """Restarts the timers when the engine wakes, so that sleep does not count as latency."""
         for flight in self.flights:
             flight.alone, flight.steps, flight.stepped_s = False, 0, now
-        self._last_s, self._unseen_s, self._burst = now, max(self._unseen_s, now), None
+        self._last_s, self._distorted_until_s, self._burst = (
+            now,
+            max(self._distorted_until_s, now),
+            None,
+        )
 
     def wait_s(self, now: float, cost: CostModel, usual_s: float) -> float:
         """Predicts how long a new prompt would wait in this engine's queue.
@@ -149,7 +153,7 @@ class Queue:
         assumed to take `usual_s` seconds.
         """
         requests = len(self.flights) + self.others_running
-        queue_s = cost.step(requests, self._contexts()) - cost.step(0, 0)
+        queue_s = cost.step(requests, self._context_tokens()) - cost.step(0, 0)
         if waiting := self._waiting(now):
             work_s = sum(cost.prefill(each.tokens, each.cached) for each in waiting)
             # A prefill that is already 2 s late is assumed to need another 2 s, hence the abs().
@@ -167,7 +171,11 @@ class Queue:
 
     def _close_burst(self) -> None:
         burst, self._burst = self._burst, None
-        if burst is not None and self._unseen_s < burst.began_s and not self.others_waiting:
+        if (
+            burst is not None
+            and self._distorted_until_s < burst.began_s
+            and not self.others_waiting
+        ):
             terms = [sum(column) for column in zip(*burst.terms, strict=True)]
             burst.learner.prefilled(terms, self._last_s - burst.began_s)
 
@@ -179,5 +187,5 @@ class Queue:
             if flight.first_s is None and not flight.handed and (flight.timed or now < flight.due_s)
         ]
 
-    def _contexts(self) -> int:
+    def _context_tokens(self) -> int:
         return sum(flight.tokens for flight in self.flights)

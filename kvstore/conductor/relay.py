@@ -132,7 +132,7 @@ class Relay:
     def give_up(self, request: web.Request, failures: FailedAttempts) -> web.Response:
         """Returns the error response for a request that has run out of engines or retries."""
         self._figures.counts["failed"] += 1
-        answer = _last_word(failures)
+        answer = _final_error_response(failures)
         if failures.exhausted:
             # The conductor has already retried, so tell OpenAI's client libraries not to retry.
             answer.headers["x-should-retry"] = "false"
@@ -148,7 +148,7 @@ class Relay:
                 self._explain(f"#{NUMBER.get()}: {line}")
 
 
-def _last_word(failures: FailedAttempts) -> web.Response:
+def _final_error_response(failures: FailedAttempts) -> web.Response:
     """Picks an engine's error response to return to the client, or else builds a 502 or 503."""
     errors, reached = list(failures.errors.values()), len(failures.reached)
     for error in reversed(errors):

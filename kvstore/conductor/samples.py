@@ -24,7 +24,7 @@ SAMPLES_MIN: Final = 10
 _NUMBER_MAX: Final = 1 << 53
 _SEPARATORS: Final = ",;\t| "
 # This pattern matches ambiguous numbers such as 1.024, whose dot could be a thousands separator.
-_EITHER_WAY: Final = re.compile(r"\+?[1-9]\d{0,2}[.,]\d{3}")
+_AMBIGUOUS_NUMBER: Final = re.compile(r"\+?[1-9]\d{0,2}[.,]\d{3}")
 # `_NUMBERS` has two regexes: one for numbers like 1,234.5 and one for numbers like 1.234,5.
 _NUMBERS: Final = {
     mark: re.compile(
@@ -132,7 +132,7 @@ def _cells(
 
     def is_sample(line: str) -> bool:
         row = _first_row([line], separator) + [""] * len(names)
-        return all(_readings(row[at]) for at in places.values())
+        return all(_possible_decimal_marks(row[at]) for at in places.values())
 
     def is_remark(index: int) -> bool:
         """Returns whether a line is a comment, or a repeated header in concatenated files."""
@@ -179,7 +179,7 @@ def _check_split_seconds(seconds: list[_Cell], lines: list[str]) -> None:
         )
 
 
-def _readings(text: str) -> list[str]:
+def _possible_decimal_marks(text: str) -> list[str]:
     """Returns the decimal marks ("." or ",") with which `text` is a valid number."""
     return [mark for mark, form in _NUMBERS.items() if form.fullmatch(text)]
 
@@ -188,10 +188,10 @@ def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
     proofs: dict[str, _Cell] = {}
     for row in rows:
         for cell in row:
-            if len(readings := _readings(cell.text)) == 1:
+            if len(readings := _possible_decimal_marks(cell.text)) == 1:
                 proofs.setdefault(readings[0], cell)
         # A time such as "1,250" must mean 1.25 s, because 1250 s is too long for a sample.
-        if _EITHER_WAY.fullmatch(row[-1].text):
+        if _AMBIGUOUS_NUMBER.fullmatch(row[-1].text):
             proofs.setdefault(row[-1].text[-4], row[-1])
     if len(proofs) > 1:
         first, second = proofs.values()
@@ -200,7 +200,9 @@ def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
             "the same in the whole file"
         )
     mark = next(iter(proofs), "." if separator == "," else "")
-    for cell in (cell for row in rows for cell in row[:-1] if _EITHER_WAY.fullmatch(cell.text)):
+    for cell in (
+        cell for row in rows for cell in row[:-1] if _AMBIGUOUS_NUMBER.fullmatch(cell.text)
+    ):
         whole, fraction = cell.text[:-4], cell.text[-3:]
         # A count such as "1.024" is rejected if the meaning of its dot is in doubt.
         if not mark or (cell.text[-4] == mark and fraction != "000"):
@@ -214,7 +216,7 @@ def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
 def _number(cell: _Cell, mark: str) -> float:
     if not cell.text:
         raise cell.refuse("the cell is empty")
-    if mark not in _readings(cell.text):
+    if mark not in _possible_decimal_marks(cell.text):
         raise cell.refuse(f"{show(cell.text)} is no number; write digits alone, without a unit")
     value = float(re.sub(rf"[^\deE+\-{mark}]", "", cell.text).replace(mark, "."))
     if value < 0:

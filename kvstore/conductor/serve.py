@@ -193,7 +193,7 @@ class Proxy:
         body, failures = json.loads(text), FailedAttempts()
         if not isinstance(body, dict):
             raise InvalidArgument("it is not a JSON object")
-        holding = await self._holding(request, body.get("previous_response_id"))
+        holding = await self._find_response_owner(request, body.get("previous_response_id"))
         model = str(body.get("model") or "")
 
         async def find_engines() -> Sequence[Engine]:
@@ -216,7 +216,7 @@ class Proxy:
         if len(self._responses) > REMEMBERED_RESPONSES:
             self._responses.popitem(last=False)
 
-    async def _holding(self, request: web.Request, response: object) -> list[Engine]:
+    async def _find_response_owner(self, request: web.Request, response: object) -> list[Engine]:
         """Finds the engine that stores a response. Returns [engine], or [] if there is none."""
         if not response or not isinstance(response, str):
             return []
@@ -251,7 +251,7 @@ class Proxy:
         body, failures = await request.read(), FailedAttempts()
         avoid = "decode" if request.path in PREFILL_ONLY else "prefill"
         while not failures.exhausted:
-            able, recall_for = await self._able(request, body)
+            able, recall_for = await self._eligible_engines(request, body)
             left, retried = self.fleet.untried(able, failures.errors), bool(failures.reached)
             if not (chosen := self.fleet.choose(left, avoid=avoid, retried=retried, trial=False)):
                 break
@@ -266,14 +266,16 @@ class Proxy:
                 self._relay.record_failure(failures, chosen[0], error)
         return self._relay.give_up(request, failures)
 
-    async def _able(self, request: web.Request, body: bytes) -> tuple[Sequence[Engine], str | None]:
+    async def _eligible_engines(
+        self, request: web.Request, body: bytes
+    ) -> tuple[Sequence[Engine], str | None]:
         """Returns the engines that can serve a request, and the name of the requested model.
 
         A stored response can be served by only one engine. The result is then ([engine], None).
         """
         model = ""
         if request.path.startswith(f"{RESPONSES}/"):
-            if holding := await self._holding(request, request.path.split("/")[3]):
+            if holding := await self._find_response_owner(request, request.path.split("/")[3]):
                 return holding, None
         elif request.path.startswith("/v1/models/"):
             model = request.path.removeprefix("/v1/models/")

@@ -15,7 +15,7 @@ from typing import Any, Final
 # OpenAI's routes report cached tokens inside these fields of `usage`.
 _DETAILS: Final = ("prompt_tokens_details", "input_tokens_details")
 # In /v1/messages, the prompt length is the sum of `input_tokens` and these two fields.
-_CACHE_SHARES: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
+_CACHE_TOKEN_FIELDS: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
 # This field of `kv_transfer_params` tells vLLM how many cached tokens to report in `usage`.
 REMOTE_CACHED: Final = "remote_prefill_cached_tokens"
 Usage = dict[str, Any]
@@ -40,7 +40,7 @@ def counts_first_choice(body: dict[str, Any]) -> bool:
 
 
 def _prompt_tokens(usage: Usage) -> int:
-    counts = (usage.get(name) for name in ("prompt_tokens", "input_tokens", *_CACHE_SHARES))
+    counts = (usage.get(name) for name in ("prompt_tokens", "input_tokens", *_CACHE_TOKEN_FIELDS))
     return sum(count for count in counts if isinstance(count, int))
 
 
@@ -49,8 +49,8 @@ def _corrections(decode: Usage, prefill: Usage) -> Usage:
     # Correct nothing if the prompt has changed since prefill, as after a server-side tool call.
     if _prompt_tokens(decode) != _prompt_tokens(prefill):
         return {}
-    if any(decode.get(name) is not None for name in _CACHE_SHARES):
-        shares = [name for name in _CACHE_SHARES if name in decode or name in prefill]
+    if any(decode.get(name) is not None for name in _CACHE_TOKEN_FIELDS):
+        shares = [name for name in _CACHE_TOKEN_FIELDS if name in decode or name in prefill]
         return {name: prefill.get(name) or 0 for name in ("input_tokens", *shares)}
     found = {}
     for name in _DETAILS:

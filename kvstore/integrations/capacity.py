@@ -19,7 +19,7 @@ PRIVATE_BYTES_MIN: Final = 4 << 30
 _GIB: Final = 1 << 30
 _TIMES_OWN_CACHE: Final = 2
 _NOT_KNOWN: Final = 2**64 - 1
-_USUAL_GPUS: Final = 8  # We assume 8 GPUs per host when we cannot detect the real number.
+_ASSUMED_GPUS: Final = 8  # We assume 8 GPUs per host when we cannot detect the real number.
 # If any of the files below exists, this process is running in a container.
 _CONTAINER_FILES: Final = (".dockerenv", "run/.containerenv", "sys/fs/cgroup/memory.max")
 _CONTAINER_VARIABLES: Final = ("KUBERNETES_SERVICE_HOST", "container")
@@ -41,7 +41,7 @@ def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
     """
     top, memory = Path(root or "/"), _core.host_memory(root)
     of_pod = len(list(top.glob("dev/nvidia[0-9]*")))
-    of_host = len(list(top.glob("sys/bus/pci/drivers/nvidia/*:*"))) or of_pod or _USUAL_GPUS
+    of_host = len(list(top.glob("sys/bus/pci/drivers/nvidia/*:*"))) or of_pod or _ASSUMED_GPUS
     if huge_pages:
         return [Room(memory["huge_bytes"], of_pod or of_host)]
     host = Room(memory["of_machine"], of_host)

@@ -29,7 +29,7 @@ TIMEOUT_S: Final = 5.0  # The timeout is long enough to transfer hundreds of MiB
 MATCH_TIMEOUT_S: Final = 1.0
 REPEAT_S: Final = 60.0  # Two warnings of the same kind are at least this far apart.
 _NO_FAILURE: Final = bytes([Status.OK, Status.EXISTS, Status.MISS])
-_OF_TOKEN: Final = re.compile(r"\btoken=")
+_TOKEN_ERROR: Final = re.compile(r"\btoken=")
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,9 @@ def _with_advice(message: str) -> str:
     The original message suggests the `token=` argument, which an adapter's user cannot pass.
     """
     return (
-        f"{message} (an adapter reads KVSTORE_TOKEN_FILE)" if _OF_TOKEN.search(message) else message
+        f"{message} (an adapter reads KVSTORE_TOKEN_FILE)"
+        if _TOKEN_ERROR.search(message)
+        else message
     )
 
 

@@ -59,10 +59,10 @@ class HostBlocks:
         # `_absent` is an ordered set of the blocks that were not found on this host.
         self._absent: dict[Block, None] = {}
         # The next `poll()` will look up the tiers of these blocks. The dict is an ordered set.
-        self._unsure: dict[Block, None] = {}
+        self._to_recheck: dict[Block, None] = {}
         # `_unreported` holds the blocks that have changed tier since the last `take_changes()`.
         self._unreported: dict[Hashable, Block] = {}
-        self._answers = True
+        self._node_reachable = True
         # `_resyncing` is true while all blocks are rechecked, for example after a node has left.
         self._resyncing = False
 
@@ -81,7 +81,7 @@ class HostBlocks:
         for chain in block.chains():
             self._by_chain[chain] = (*self._by_chain.get(chain, ()), block)
         self._set_tier(block, block.tier)
-        self._unsure[block] = None
+        self._to_recheck[block] = None
 
     def touch(self, names: Iterable[Hashable]) -> None:
         """Marks blocks as recently used, so that they stay tracked for longer."""
@@ -96,7 +96,7 @@ class HostBlocks:
             if others := tuple(each for each in self._by_chain.pop(chain) if each is not block):
                 self._by_chain[chain] = others
         self._absent.pop(block, None)
-        self._unsure.pop(block, None)
+        self._to_recheck.pop(block, None)
         self._set_tier(block, ABSENT)
 
     def forget_all(self) -> None:
@@ -134,14 +134,14 @@ class HostBlocks:
             # Ask the node twice: first which blocks have moved, and then which tier they are in.
             for _ in range(2):
                 self._ask()
-                if not self._unsure:
+                if not self._to_recheck:
                     break
-            self._answers = True
+            self._node_reachable = True
         except (kvstore.NodeUnavailable, kvstore.InvalidArgument, kvstore.NodeRefused) as error:
-            for block in self._blocks.values() if self._answers else ():
+            for block in self._blocks.values() if self._node_reachable else ():
                 self._set_tier(block, ABSENT)
-                self._unsure[block] = None
-            self._answers = False
+                self._to_recheck[block] = None
+            self._node_reachable = False
             if not isinstance(error, kvstore.NodeUnavailable):
                 raise
         finally:
@@ -154,9 +154,9 @@ class HostBlocks:
 
     def _ask(self) -> None:
         # The last poll failed, so send a cheap empty query first to see whether the node is back.
-        if not self._answers:
-            self._note(self._store.watch([]).changed)
-        blocks = list(self._unsure)
+        if not self._node_reachable:
+            self._queue_rechecks(self._store.watch([]).changed)
+        blocks = list(self._to_recheck)
         keys = np.frombuffer(b"".join(block.keys for block in blocks), np.uint8)
         keys, step = keys.reshape(-1, KEY_BYTES), _core.BATCH_BLOCKS_MAX
         answers = [self._store.watch(keys[at : at + step]) for at in range(0, len(keys) or 1, step)]
@@ -170,19 +170,19 @@ class HostBlocks:
             # During a resync, keep tracking missing blocks, because their node may soon return.
             elif not self._resyncing:
                 self._absent[block] = None
-        self._unsure.clear()
+        self._to_recheck.clear()
         self._resyncing = False
         for answer in answers:
-            self._note(answer.changed)
+            self._queue_rechecks(answer.changed)
 
-    def _note(self, changed: kvstore.Keys | None) -> None:
+    def _queue_rechecks(self, changed: kvstore.Keys | None) -> None:
         if changed is None:
-            self._unsure, self._resyncing = dict.fromkeys(self._blocks.values()), True
+            self._to_recheck, self._resyncing = dict.fromkeys(self._blocks.values()), True
             return
         keys = changed.array.tobytes()
         for at in range(0, len(keys), KEY_BYTES):
             for block in self._by_chain.get(keys[at : at + CHAIN_BYTES], ()):
-                self._unsure[block] = None
+                self._to_recheck[block] = None
 
     def take_changes(self) -> list[tuple[Block, int]]:
         """Returns the blocks that have changed tier since the last call, each with its old tier."""

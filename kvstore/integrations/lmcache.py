@@ -33,7 +33,7 @@ _log = logging.getLogger("kvstore.lmcache")
 # LMCache reuses a task's buffers after 300 s by default, so we must drop queued tasks before then.
 QUEUED_S_MAX: Final = 60.0
 OWN_OPTIONS: Final = ("weights", "require_salt")
-_NOT_IN_KEYS: Final = (
+_KEY_COVERAGE_WARNING: Final = (
     "LMCache's keys cover neither the weights nor a request's LoRA adapter or prompt embeddings, "
     'and the store outlives the server. Name the weights in "weights". With adapters, give each '
     'version its own cache_salt, and set "require_salt": true'
@@ -60,7 +60,7 @@ class KvstoreL2Connector:
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, "LMCache's chunks")
         if not self._require_salt:
-            self._warnings.say("keys", _NOT_IN_KEYS)
+            self._warnings.say("keys", _KEY_COVERAGE_WARNING)
         # Separate thread pools keep lookups and loads from waiting behind saves.
         self._lookups = ThreadPoolExecutor(1, "kvstore-lookup")
         self._loads = ThreadPoolExecutor(4, "kvstore-load")

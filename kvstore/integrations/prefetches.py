@@ -27,11 +27,11 @@ class Prefetches:
     def __init__(self, log: logging.Logger) -> None:
         self._log, self._warnings = log, Throttle()
         self._sender = ThreadPoolExecutor(1, "kvstore-prefetch")
-        self._room = threading.Semaphore(_UNSENT_MAX)
+        self._queue_slots = threading.Semaphore(_UNSENT_MAX)
 
     def add(self, store: kvstore.Store, keys: npt.NDArray[np.uint8]) -> None:
         """Queues a prefetch. `keys` has one 32-byte block key per row, in load order."""
-        if len(keys) and self._room.acquire(blocking=False):
+        if len(keys) and self._queue_slots.acquire(blocking=False):
             self._sender.submit(self._send, store, keys)
 
     def close(self) -> None:
@@ -48,4 +48,4 @@ class Prefetches:
             if self._warnings.due("prefetch"):
                 self._log.warning("blocks on SSD are not promoted ahead of their loads: %s", error)
         finally:
-            self._room.release()
+            self._queue_slots.release()

@@ -78,7 +78,7 @@ class PrivateNode:
 
     def warnings(self) -> list[str]:
         """Returns the node's log lines since the last call, except those at the info level."""
-        return [line for line in self._run.read_log() if _matters(line)]
+        return [line for line in self._run.read_log() if _is_warning(line)]
 
     def close(self) -> None:
         """Stops the node and waits for it to exit. A node with an SSD first saves its blocks."""
@@ -149,7 +149,7 @@ def _poll(descriptor: int, event: int, timeout_s: float) -> bool:
     return bool(poller.poll(timeout_s * 1000))
 
 
-def _matters(line: str) -> bool:
+def _is_warning(line: str) -> bool:
     try:
         return bool(json.loads(line)["level"] != "info")
     # A line that is not JSON is an error from before the node set up its logging.

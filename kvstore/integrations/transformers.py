@@ -36,13 +36,13 @@ _log = logging.getLogger("kvstore.transformers")
 _SAMPLES: Final = 256  # The fingerprint samples about this many values of each weight tensor.
 _VOLATILE: Final = ("transformers_version", "_name_or_path", "use_cache", "architectures")
 # KV tensors count as equal if they differ by at most 5%, which allows for rounding on the GPU.
-_ROUNDING: Final = 0.05
-_KEEP_POSITIONS: Final = ("glm_image",)
+_KV_TOLERANCE: Final = 0.05
+_MODELS_WITH_POSITION_STATE: Final = ("glm_image",)
 # These inputs are accepted only if they are all zeros, as they are for plain text.
 _TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")
 _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
 # PrefixCache refuses these `generate` arguments, which change the KV handling or the prompt.
-_OWN_CACHE: Final = (
+_REFUSED_ARGUMENTS: Final = (
     *("past_key_values", "cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
     *("assistant_early_exit", "custom_generate", "token_healing", "prefill_chunk_size"),
     "use_mtp",
@@ -80,7 +80,7 @@ class PrefixCache:
     ) -> None:
         self._model = model
         self._tensors = _probe(model)
-        self._place = _place_of(model)
+        self._place = _dtype_and_device(model)
         shapes = [(each.shape[1], each.shape[3], str(each.dtype)) for each in self._tensors]
         # `_token_bytes` lists the bytes per token of each tensor: layer 0's K, its V, and so on.
         self._token_bytes = [each.nbytes for each in self._tensors]
@@ -114,7 +114,7 @@ class PrefixCache:
         if not isinstance(salt, bytes):
             raise InvalidArgument(f"salt is {type(salt).__name__}; pass bytes")
         _check_call(self._model, input_ids, arguments)
-        if (place := _place_of(self._model)) != self._place:
+        if (place := _dtype_and_device(self._model)) != self._place:
             raise InvalidArgument(
                 f"the model runs as {place}, not as {self._place}; make another PrefixCache"
             )
@@ -124,7 +124,7 @@ class PrefixCache:
         if arguments.get("token_type_ids") is not None:
             salt += b"token_type_ids"
         # Use new keys for models like Qwen-VL, because kvstore 0.2.0 saved wrong KV for them.
-        if _forget_offsets(self._model):
+        if _reset_rope_offsets(self._model):
             salt += b"rope_deltas"
         prompt = input_ids[0].tolist()
         # The last token is never loaded, because the model must compute its logits.
@@ -206,7 +206,7 @@ def _tensors_of(past: Any) -> list[Any]:
     return [tensor for layer in past.layers for tensor in (layer.keys, layer.values)]
 
 
-def _place_of(model: Any) -> str:
+def _dtype_and_device(model: Any) -> str:
     """Returns the model's dtype, device and autocast state as text.
 
     Together they determine the dtype and device of the KV tensors.
@@ -230,7 +230,7 @@ def _probe(model: Any) -> list[Any]:
         why = "its attention is not causal"
     elif kinds - {DynamicLayer, DynamicSlidingWindowLayer} or getattr(model, "_is_stateful", False):
         why = "it keeps more than keys and values, such as a recurrent state"
-    elif model.config.model_type in _KEEP_POSITIONS:
+    elif model.config.model_type in _MODELS_WITH_POSITION_STATE:
         why = "it keeps the positions of its last prompt"
     elif '"dynamic"' in rope or '"longrope"' in rope:
         why = "its positions are scaled by the length of the whole sequence"
@@ -256,7 +256,7 @@ def _is_causal(model: Any) -> bool:
     return all(getattr(config, "is_causal", True) is not False for config in configs)
 
 
-def _forget_offsets(model: Any) -> bool:
+def _reset_rope_offsets(model: Any) -> bool:
     """Resets the model's RoPE position offsets to 0, and returns whether it has any.
 
     Qwen-VL and GLM-4V remember an offset from the previous prompt. They would wrongly apply it to a
@@ -284,7 +284,7 @@ def _keeps_state(model: Any) -> bool:
         past = compute(range(2), DynamicCache())
         if interrupted:
             compute(range(2, 9), DynamicCache())
-        _forget_offsets(model)
+        _reset_rope_offsets(model)
         return [each[:, :, -1].float() for each in _tensors_of(compute(range(2, 3), past))]
 
     training = [module for module in model.modules() if module.training]
@@ -295,7 +295,7 @@ def _keeps_state(model: Any) -> bool:
     finally:
         for module in training:
             module.training = True
-    return any((one - other).norm() > _ROUNDING * one.norm() for one, other in pairs)
+    return any((one - other).norm() > _KV_TOLERANCE * one.norm() for one, other in pairs)
 
 
 def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
@@ -317,7 +317,7 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
         return getattr(model.generation_config, name, None) if value is None else value
 
     refused = [name for name in _ONE_SEQUENCE if (setting(name) or 1) > 1]
-    refused += [name for name in _OWN_CACHE if setting(name) not in (None, False, "hybrid")]
+    refused += [name for name in _REFUSED_ARGUMENTS if setting(name) not in (None, False, "hybrid")]
     refused += ["use_cache"] if setting("use_cache") is False else []
     refused += ["is_causal"] if arguments.get("is_causal") is False or not _is_causal(model) else []
     # Refuse padding, custom positions and images, because block keys depend only on token ids.

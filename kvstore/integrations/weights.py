@@ -20,11 +20,17 @@ from kvstore.errors import InvalidArgument
 _SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
 _SAMPLES: Final = 64  # Each weight file is sampled at 64 evenly spaced offsets for hashing.
 _SAMPLE_BYTES: Final = 32 << 10
-_OF_TRAINERS: Final = re.compile(
+_TRAINER_STATE_FILES: Final = re.compile(
     r"(training_args|optimizer|scheduler|scaler|rng_state(_\d+)?)\.\w+"
 )
 _PICKLED_COPY: Final = re.compile(r"pytorch_model.*\.bin|consolidated.*\.pth")
-_OF_SAFETENSORS: Final = ("auto", "hf", "safetensors", "fastsafetensors", "runai_streamer")
+_SAFETENSORS_LOAD_FORMATS: Final = (
+    "auto",
+    "hf",
+    "safetensors",
+    "fastsafetensors",
+    "runai_streamer",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,8 +102,10 @@ def identity_of(
 def _weight_files(folder: Path, load_format: str | None) -> list[Path]:
     files = sorted(path for path in folder.iterdir() if path.suffix in _SUFFIXES)
     if load_format is not None:
-        files = [path for path in files if not _OF_TRAINERS.fullmatch(path.name)]
-    if load_format in _OF_SAFETENSORS and any(path.match("model*.safetensors") for path in files):
+        files = [path for path in files if not _TRAINER_STATE_FILES.fullmatch(path.name)]
+    if load_format in _SAFETENSORS_LOAD_FORMATS and any(
+        path.match("model*.safetensors") for path in files
+    ):
         files = [path for path in files if not _PICKLED_COPY.fullmatch(path.name)]
     if not files:
         raise InvalidArgument(

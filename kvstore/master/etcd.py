@@ -68,11 +68,11 @@ class EtcdState:
         self._refusal = ""  # If etcd is full and rejects a write, `_refusal` has the error.
         # `_published` remembers the lease and node count sent to etcd, so they are not sent twice.
         self._published = ("", 0)
-        # `_level_ns` is used to measure how long this master has seen fewer nodes than another.
-        self._level_ns = time.monotonic_ns()
+        # `_last_caught_up_ns` shows for how long this master has seen fewer nodes than another.
+        self._last_caught_up_ns = time.monotonic_ns()
         self._address, self._strike_off_s = "", 0.0
-        # `_introduced` is what this master last wrote to etcd about itself, such as its release.
-        self._introduced: dict[str, Any] = {}
+        # `_published_about` is this master's own entry in etcd, which includes its release.
+        self._published_about: dict[str, Any] = {}
         self._silent_since_s: dict[str, float] = {}
 
     def introduce(self, address: str, strike_off_s: float) -> None:
@@ -114,9 +114,9 @@ class EtcdState:
         leader, masters, about, writes, restores, quotas, generations, versions, *membership = (
             each["response_range"].get("kvs", []) for each in answer["responses"]
         )
-        if self._notice_restore(revision, writes, _version_in(restores[0]) if restores else 0):
+        if self._detect_restore(revision, writes, _version_in(restores[0]) if restores else 0):
             return self._sync(nodes)
-        if not self._take_membership(*membership):
+        if not self._update_membership(*membership):
             self._revision, self._rewound = 0, True
             return self._sync(nodes)
         # The masters need the "writes" key to detect data loss in etcd, so create it if missing.
@@ -126,8 +126,8 @@ class EtcdState:
         # Check whether another master sees more nodes than this one.
         # When etcd is full, the masters cannot update their node counts, so ignore those counts.
         if self._refusal or all(int(_value_in(kv)) <= nodes for kv in masters):
-            self._level_ns = began
-        behind = began - self._level_ns > int(_core.timing_s("etcd_behind") * 1e9)
+            self._last_caught_up_ns = began
+        behind = began - self._last_caught_up_ns > int(_core.timing_s("etcd_behind") * 1e9)
         if not leader and not behind and not self._refusal:
             with self._unless_full():
                 leader = self._stand_for_leader()
@@ -179,11 +179,11 @@ class EtcdState:
         own = records.pop(self._address, {"lease": ""})["lease"]
         running = len({*heard, self._lease})
         facts = {"lease": self._lease, "version": __version__, "masters": running}
-        if not self._refusal and (self._introduced != facts or own not in heard):
+        if not self._refusal and (self._published_about != facts or own not in heard):
             value = _encoded(json.dumps(facts))
             with self._unless_full():
                 self._post("kv/put", {"key": self._key(f"about/{self._address}"), "value": value})
-                self._introduced = facts
+                self._published_about = facts
         names = {of["lease"]: (address, of["version"]) for address, of in records.items()}
         others = []
         for lease in heard.keys() - {self._lease}:
@@ -195,17 +195,17 @@ class EtcdState:
         saw = {at: of.get("masters", 0) for at, of in records.items() if of["lease"] not in heard}
         silent = sorted(saw, key=lambda at: (-saw[at], at))
         missed = silent[: max([running, *saw.values()]) - running]
-        self._strike_off(silent, missed)
+        self._delete_dead_masters(silent, missed)
         return (*others, *(MasterStatus(at, records[at]["version"]) for at in missed))
 
-    def _strike_off(self, silent: list[str], missed: list[str]) -> None:
+    def _delete_dead_masters(self, silent: list[str], missed: list[str]) -> None:
         now = time.monotonic()
         self._silent_since_s = {each: self._silent_since_s.get(each, now) for each in silent}
         for address, since_s in self._silent_since_s.items():
             if address not in missed or now - since_s > self._strike_off_s:
                 self._post("kv/deleterange", {"key": self._key(f"about/{address}")})
 
-    def _take_membership(self, listed: Any, changed: Any, writes: Any) -> bool:
+    def _update_membership(self, listed: Any, changed: Any, writes: Any) -> bool:
         """Updates the local copy of the cluster's membership from etcd's reply.
 
         Returns False if etcd has lost data. The caller must then reread the whole membership.
@@ -221,7 +221,7 @@ class EtcdState:
         self._membership = {key: known[key] for key in keys}
         return True
 
-    def _notice_restore(self, revision: int, writes: Any, restores: int) -> bool:
+    def _detect_restore(self, revision: int, writes: Any, restores: int) -> bool:
         """Returns whether etcd was restored from a backup or recreated since the last sync.
 
         The masters detect a restore with two counters that they keep in etcd, `writes` and
@@ -239,7 +239,7 @@ class EtcdState:
         older = (restores, now[1]) < (self._restores, count)
         if older:
             restores = self._restores + 1
-            self._raise("restores", restores)
+            self._put_unless_lower("restores", restores)
         same = restores == self._restores and created in (0, now[0]) and now[1] >= count
         self._writes, self._restores = now, restores
         if (self._revision == 0 and not older) or (same and revision >= self._revision):
@@ -267,13 +267,13 @@ class EtcdState:
 
     def put_version(self, namespace: bytes, version: int) -> None:
         """Stores a namespace's version in etcd, unless a higher one is already stored."""
-        self._raise(f"versions/{namespace.hex()}", version)
+        self._put_unless_lower(f"versions/{namespace.hex()}", version)
 
     def put_generation(self, tenant: str, generation: int) -> None:
         """Stores how often a tenant's token has been revoked. The stored count never decreases."""
-        self._raise(f"revocations/{tenant}", generation)
+        self._put_unless_lower(f"revocations/{tenant}", generation)
 
-    def _raise(self, name: str, number: int) -> None:
+    def _put_unless_lower(self, name: str, number: int) -> None:
         line = {"key": self._key(name), "value": _encoded(f"{number:010}")}
         # etcd's value comparisons fail on a missing key, so test "is higher" and write on failure.
         higher = {**line, "target": "VALUE", "result": "GREATER"}
@@ -312,7 +312,7 @@ class EtcdState:
         """Revokes this master's etcd lease, so that another master can take over at once."""
         if self._lease:
             self._post("lease/revoke", {"ID": self._lease})
-        if self._introduced:
+        if self._published_about:
             self._post("kv/deleterange", {"key": self._key(f"about/{self._address}")})
 
     def _key(self, name: str) -> str:

@@ -24,7 +24,7 @@ from kvstore.master.leadership import Leadership
 # The health report warns about a lost node for this many seconds after the node is dropped.
 LOST_S: Final = 3600.0
 # Each master times a silent node with its own timer, so allow a 10% margin on the timeout.
-_NEARLY: Final = 0.9
+_TIMEOUT_FRACTION: Final = 0.9
 
 
 class Losses:
@@ -51,7 +51,7 @@ class Losses:
             return sum(joined[at] <= then and (at in up or then <= heard[at]) for at in heard)
 
         for address, (last_s, size) in self._silent.items():
-            if address not in heard and now - last_s >= _NEARLY * self._strike_off_s:
+            if address not in heard and now - last_s >= _TIMEOUT_FRACTION * self._strike_off_s:
                 self._lost[address] = last_s, size
         self._silent = {
             at: self._silent.get(at) or (heard[at], running(heard[at])) for at in heard.keys() - up

@@ -1,7 +1,7 @@
 """Syncs the C++ master with the persistent state in etcd or the state file: namespace versions,
 quotas, token revocations, membership and leadership.
 
-The coroutines run on the event loop, and the `_changing` lock serializes syncs and updates.
+The coroutines run on the event loop, and the `_update_lock` lock serializes syncs and updates.
 Blocking storage calls run in one worker thread, so that a slow etcd never stalls the loop.
 """
 
@@ -33,8 +33,8 @@ class Leadership:
     def __init__(self, state: State | None, master: _core.Master, log: Log) -> None:
         self._state, self._master, self._log = state, master, log
         self._thread = ThreadPoolExecutor(1, "kvstore-state")
-        self._changing = asyncio.Lock()
-        self._stored: dict[bytes, int] = {}
+        self._update_lock = asyncio.Lock()
+        self._stored_versions: dict[bytes, int] = {}
         # `_generations` says how often each tenant's token was revoked, as last read from storage.
         self._generations: dict[str, int] = {}
         # If etcd loses data, this dict holds the quotas that must be written to it again.
@@ -65,7 +65,7 @@ class Leadership:
         try:
             while True:
                 try:
-                    async with self._changing:
+                    async with self._update_lock:
                         await self._sync(state)
                         await self._store_versions_of_nodes(state)
                         await self._store_lost_generations(state)
@@ -87,7 +87,7 @@ class Leadership:
         leaves them to the next sync. Raises StateUnavailable.
         """
         if self._state is not None and not self.trouble:
-            async with self._changing:
+            async with self._update_lock:
                 await self._sync(self._state)
 
     async def clear(self, namespace: bytes, least: int = 0) -> int:
@@ -96,7 +96,7 @@ class Leadership:
         """
         state = self._state
         self._check_available()
-        async with self._changing:
+        async with self._update_lock:
             if state is not None:
                 await self._sync(state)
             version = max(self._master.version(namespace) + 1, least)
@@ -113,9 +113,9 @@ class Leadership:
         """Updates the limits named in `changes`, and returns the tenant's new quota. Raises
         StateUnavailable and InvalidArgument.
         """
-        state = self._state_for("quotas")
+        state = self._require_state("quotas")
         self._check_available()
-        async with self._changing:
+        async with self._update_lock:
             await self._sync(state)
             if tenant not in self.quotas and len(self.quotas) >= _core.TENANTS_MAX:
                 raise InvalidArgument(f"{_core.TENANTS_MAX} tenants have a quota; that is the most")
@@ -128,9 +128,9 @@ class Leadership:
         """Revokes a tenant's token, and stores the revocation. Returns how many times the token has
         now been revoked. Raises StateUnavailable and InvalidArgument.
         """
-        state = self._state_for("revocations")
+        state = self._require_state("revocations")
         self._check_available()
-        async with self._changing:
+        async with self._update_lock:
             await self._sync(state)
             _, generations = self._master.revocations()
             if tenant not in generations and len(generations) >= _core.TENANTS_MAX:
@@ -142,7 +142,7 @@ class Leadership:
             self._master.merge_revocations({tenant: generation})
         return generation
 
-    def _state_for(self, what: str) -> State:
+    def _require_state(self, what: str) -> State:
         if self._state is None:
             raise InvalidArgument(
                 f"this master has nowhere to keep {what}; start it with --state FILE or --etcd URL"
@@ -193,12 +193,12 @@ class Leadership:
             lost.update(_lost_quotas(self.quotas, synced))
         self._generations = synced.generations
         self._master.merge_revocations(synced.generations)
-        if synced.whole and synced.versions != self._stored:
-            self._stored, self._changes_seen = {}, 0
+        if synced.whole and synced.versions != self._stored_versions:
+            self._stored_versions, self._changes_seen = {}, 0
         for namespace, version in synced.versions.items():
-            if self._stored.get(namespace) != version:
+            if self._stored_versions.get(namespace) != version:
                 self._master.raise_version(namespace, version)
-        self._stored.update(synced.versions)
+        self._stored_versions.update(synced.versions)
         for key in self._master.on_membership_read(ticket, synced.roster, synced.rewound):
             self._log.write("warning", "damaged entry of the roster ignored", {"key": key})
         quotas = {**synced.quotas, **lost}
@@ -230,7 +230,7 @@ class Leadership:
         """
         seen, versions = self._master.changed_versions(self._changes_seen)
         for namespace, version in versions.items():
-            if version > self._stored.get(namespace, 0):
+            if version > self._stored_versions.get(namespace, 0):
                 await self._wait_for(state.put_version, namespace, version)
         self._changes_seen = seen
 

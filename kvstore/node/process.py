@@ -122,7 +122,7 @@ def run_node(
         # If a disk is outdated, a drain or a warm restart could bring deleted blocks back.
         outdated = [node.ssd_folders()[disk] for disk in server.outdated_disks()]
         stays = reason == "SIGTERM" and not outdated and not server.pool_state()["draining"]
-        holder = holder if holder and stays and _reach(holder, options, log) else None
+        holder = holder if holder and stays and _holder_responds(holder, options, log) else None
         if holder:
             node.begin_keeping_pool()
         _log_stopping(reason, options, log, keeps_pool=bool(holder), has_ssd=journal is not None)
@@ -410,7 +410,7 @@ def _claim(holder: Holder | None, options: NodeOptions, log: Log) -> list[int]:
         return []
 
 
-def _reach(holder: Holder, options: NodeOptions, log: Log) -> bool:
+def _holder_responds(holder: Holder, options: NodeOptions, log: Log) -> bool:
     try:
         if is_host_short_of_memory():
             raise OSError("the host is short of memory")

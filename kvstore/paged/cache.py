@@ -70,7 +70,7 @@ class Drained:
 
 
 @dataclass(frozen=True, slots=True)
-class _UnderWay:
+class _TrackedTransfer:
     """A background save or load. `transfer` is None if the call had no blocks to move."""
 
     tag: Hashable
@@ -108,7 +108,7 @@ class PageTransfers:
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
         # This list holds background transfers until `drain` reports them. `_lock` guards it.
-        self._under_way: list[_UnderWay] = []
+        self._under_way: list[_TrackedTransfer] = []
         # `_layer_wise` uses weak references, so that garbage collection can abort abandoned saves.
         # `_lock` guards `_layer_wise`.
         self._layer_wise = weakref.WeakKeyDictionary[LayerSave | LayerLoad, _LayerWise]()
@@ -143,7 +143,7 @@ class PageTransfers:
         self._native.put_async(
             array, buffers, skip, True, version, texts, timeout_ns, transfer, timeout is None, node
         )
-        self._follow(_UnderWay(tag, False, pages, transfer, block_bytes))
+        self._track(_TrackedTransfer(tag, False, pages, transfer, block_bytes))
 
     def _start_load(
         self,
@@ -160,7 +160,7 @@ class PageTransfers:
         timeout_ns = self._timeout_ns(timeout)
         block_bytes = buffers.block_bytes(0) if len(pages) else 0
         self._native.get_async(array, buffers, timeout_ns, transfer, strided, timeout is None)
-        self._follow(_UnderWay(tag, True, pages, transfer, block_bytes))
+        self._track(_TrackedTransfer(tag, True, pages, transfer, block_bytes))
 
     def _start_layer_save(
         self,
@@ -184,7 +184,7 @@ class PageTransfers:
             self._native.reserve, array, lengths, skip, True, version, texts, timeout_ns, node
         )
         save = LayerSave(call, reserve, self._layer_reserves)
-        self._follow_layers(tag, pages, save, bands)
+        self._track_layer_wise(tag, pages, save, bands)
         return save
 
     def _start_layer_load(
@@ -201,7 +201,7 @@ class PageTransfers:
             return self._native.lookup(array[first:], 0, True)
 
         load = LayerLoad(call, lookup, functools.partial(self._is_held, array))
-        self._follow_layers(tag, pages, load, bands)
+        self._track_layer_wise(tag, pages, load, bands)
         return load
 
     def _is_held(self, array: npt.NDArray[np.uint8], block: int) -> bool:
@@ -226,7 +226,7 @@ class PageTransfers:
         thread = self._layer_loads if loads else self._layer_saves
         return LayerCall(thread, bands, pages, self._timeout_ns(timeout))
 
-    def _lend(
+    def _checked_buffers(
         self,
         tag: Hashable,
         memory: _core.Pages,
@@ -244,23 +244,23 @@ class PageTransfers:
             _check_free(tag, pages, self._running_layers(), loads=loads)
         return buffers
 
-    def _running_layers(self) -> list[_UnderWay]:
+    def _running_layers(self) -> list[_TrackedTransfer]:
         with self._lock:
             calls = list(self._layer_wise.items())
         return [
-            _UnderWay(tag, isinstance(call, LayerLoad), pages, call)
+            _TrackedTransfer(tag, isinstance(call, LayerLoad), pages, call)
             for call, (tag, pages) in calls
             if not call.done()
         ]
 
-    def _running(self) -> list[_UnderWay]:
+    def _running(self) -> list[_TrackedTransfer]:
         with self._lock:
             tagged = [t for t in self._under_way if not t.done()]
         if not self._layer_wise:
             return tagged
         return tagged + [t for t in self._running_layers() if t.tag is None]
 
-    def _follow_layers(
+    def _track_layer_wise(
         self,
         tag: Hashable,
         pages: npt.NDArray[np.int64],
@@ -271,12 +271,14 @@ class PageTransfers:
             self._layer_wise[call] = tag, pages
         if tag is not None:
             block_bytes = bands[-1].first + bands[-1].length
-            self._follow(_UnderWay(tag, isinstance(call, LayerLoad), pages, call, block_bytes))
+            self._track(
+                _TrackedTransfer(tag, isinstance(call, LayerLoad), pages, call, block_bytes)
+            )
 
     def _nothing_to_move(self, tag: Hashable, *, loads: bool) -> None:
-        self._follow(_UnderWay(tag, loads, np.zeros(0, np.int64), None))
+        self._track(_TrackedTransfer(tag, loads, np.zeros(0, np.int64), None))
 
-    def _follow(self, transfer: _UnderWay) -> None:
+    def _track(self, transfer: _TrackedTransfer) -> None:
         with self._lock:
             self._under_way.append(transfer)
 
@@ -353,7 +355,7 @@ class PageTransfers:
 
 
 def _check_free(
-    tag: Hashable, pages: npt.NDArray[np.int64], others: Sequence[_UnderWay], *, loads: bool
+    tag: Hashable, pages: npt.NDArray[np.int64], others: Sequence[_TrackedTransfer], *, loads: bool
 ) -> None:
     """Raises BufferBusy if a new transfer on `pages` conflicts with a running one. Saves only read
     their pages, so two saves never conflict.
@@ -447,7 +449,7 @@ class PagedCache(PageTransfers):
         if tag is not None:
             array, numbers = storable(array, numbers)
             texts = texts[: len(array)]
-        buffers = self._lend(tag, self._pages, numbers, loads=False)
+        buffers = self._checked_buffers(tag, self._pages, numbers, loads=False)
         if tag is None:
             return PutResult(
                 *self._native.put(
@@ -490,7 +492,7 @@ class PagedCache(PageTransfers):
         """
         (chain, _, _), numbers = self._resolve(keys, pages, skip_blocks)
         array, timeout_ns = chain[skip_blocks:], self._timeout_ns(timeout)
-        buffers = self._lend(tag, self._pages, numbers, loads=True)
+        buffers = self._checked_buffers(tag, self._pages, numbers, loads=True)
         if tag is None:
             return GetResult(*self._native.get(array, buffers, timeout_ns))
         self._start_load(tag, numbers, buffers, array, timeout)

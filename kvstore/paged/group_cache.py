@@ -35,7 +35,7 @@ _Put = tuple[int, Numbers, npt.NDArray[np.uint8]]
 
 
 @dataclass(frozen=True, slots=True)
-class _Share:
+class _ShardRead:
     """Describes one read of stored KV: which TP rank saved it, which bytes, and where they go."""
 
     rank: int  # `rank` is the tensor-parallel rank that saved the data.
@@ -57,7 +57,7 @@ class _GroupPages:
         # `_before` and `_after` count the layers that belong to earlier and later pipeline stages.
         self._before = self._after = 0
         if isinstance(layers, list | tuple) and any(layer is None for layer in layers):
-            held = _held_run(group, layers)
+            held = _held_layer_range(group, layers)
             self._before, self._after = held.start, len(layers) - held.stop
             group = replace(
                 group,
@@ -65,12 +65,12 @@ class _GroupPages:
                 block_bytes=group.block_bytes // len(layers) * len(held),
             )
             layers = layers[held.start : held.stop]
-        self._group, self._form = group, group.block_spec(size)
-        self._views = layer_views(self._form, layers)
-        self.pages = describe_pages(self._form, self._views)
+        self._group, self._block_spec = group, group.block_spec(size)
+        self._views = layer_views(self._block_spec, layers)
+        self.pages = describe_pages(self._block_spec, self._views)
         own = {size: rank, keys.own_size(number): keys.own_shard(number)}
         self._shares = {
-            writers: [_Share(shard, self.pages, self._layer_range(writers))]
+            writers: [_ShardRead(shard, self.pages, self._layer_range(writers))]
             for writers, shard in own.items()
         }
 
@@ -94,17 +94,17 @@ class _GroupPages:
 
     @functools.cached_property
     def bands(self) -> list[Band]:
-        return bands_of(self._form, self._views, self._part_bytes)
+        return bands_of(self._block_spec, self._views, self._part_bytes)
 
-    def shares(self, writers: int) -> list[_Share]:
+    def shares(self, writers: int) -> list[_ShardRead]:
         """Returns what this rank must read to load a block that was saved at TP size `writers`. For
         example, rank 0 of 2 reads the KV heads that ranks 0 and 1 of 4 have saved.
         """
         if writers not in self._shares:
-            self._shares[writers] = list(self._cut(writers))
+            self._shares[writers] = list(self._plan_shard_reads(writers))
         return self._shares[writers]
 
-    def _cut(self, writers: int) -> Iterator[_Share]:
+    def _plan_shard_reads(self, writers: int) -> Iterator[_ShardRead]:
         heads, head_bytes = self._group.kv_heads, self._group.head_bytes
         if not head_bytes:
             raise InvalidArgument(
@@ -115,7 +115,7 @@ class _GroupPages:
         # `copies` is the number of ranks that held each KV head when the block was saved.
         copies = max(1, writers // heads)
         begin = self._rank * heads // self._size
-        end = begin + self._form.heads_per_rank
+        end = begin + self._block_spec.heads_per_rank
         for shard in range(begin // theirs, (end - 1) // theirs + 1):
             low, high = max(begin, shard * theirs), min(end, (shard + 1) * theirs)
             wanted = slice(low - begin, high - begin)
@@ -130,17 +130,17 @@ class _GroupPages:
             if count == stride or layer_range is None:
                 form = replace(self._group, kv_heads=high - low).block_spec(1)
                 strided = layer_range if count == stride else (first, count, stride)
-                yield _Share(rank, describe_pages(form, views), strided)
+                yield _ShardRead(rank, describe_pages(form, views), strided)
                 continue
             # One read cannot skip both heads and layers. Read each layer's K and V separately.
             start, _, block_bytes = layer_range
             halves = [a if len(a) > 1 else [a[0][:, 0], a[0][:, 1]] for a in views]
             for number, half in enumerate(itertools.chain.from_iterable(halves)):
-                pages = _core.Pages([[half]], count, self._form.dtype)
-                yield _Share(rank, pages, (start + number * stride + first, count, block_bytes))
+                pages = _core.Pages([[half]], count, self._block_spec.dtype)
+                yield _ShardRead(rank, pages, (start + number * stride + first, count, block_bytes))
 
 
-def _held_run(group: KVGroup, layers: Sequence[Any]) -> range:
+def _held_layer_range(group: KVGroup, layers: Sequence[Any]) -> range:
     """Returns the range of layers that this worker holds. `layers` must have one entry per layer,
     with None for the layers of other workers. Raises InvalidArgument if its length is wrong or the
     held layers are not consecutive.
@@ -215,7 +215,8 @@ class GroupCache(PageTransfers):
         chain, version, _ = resolve_keys(self._keys.spec, keys)
         puts = self._puts(chain, spans)
         memory = [
-            self._lend(tag, self._held[of].pages, pages, loads=False) for of, pages, _ in puts
+            self._checked_buffers(tag, self._held[of].pages, pages, loads=False)
+            for of, pages, _ in puts
         ]
         for (_, numbers, row), buffers in zip(puts, memory, strict=True):
             self._start_save(tag, numbers, buffers, (row, version, []), timeout, node)
@@ -301,7 +302,7 @@ class GroupCache(PageTransfers):
                 chosen = np.flatnonzero(writers == size)
                 for share in self._held[span.group].shares(size):
                     (row,) = self._keys.of(chain, span.group, [share.rank], size)
-                    buffers = self._lend(
+                    buffers = self._checked_buffers(
                         tag, share.pages, numbers[chosen], loads=True, ordered=ordered
                     )
                     gets.append((numbers[chosen], buffers, row[span.first + chosen], share.strided))

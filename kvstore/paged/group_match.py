@@ -186,7 +186,7 @@ class GroupMatcher:
 
             Returns None if the first lookup was sufficient. The module docstring has an example.
             """
-            if not self._lacks_sizes(match):
+            if not self._needs_other_tp_sizes(match):
                 return None
             # Ask for just one TP size in the primary KV group.
             # The server then tries every TP size in the other KV groups.
@@ -207,10 +207,10 @@ class GroupMatcher:
                 self.count_hit(chain, match, match.longest())
 
         def count_if_final(match: GroupMatch) -> None:
-            if not self._lacks_sizes(match):
+            if not self._needs_other_tp_sizes(match):
                 count(match)
 
-        reach = self._reaches(min(len(chain), _core.BATCH_BLOCKS_MAX))
+        reach = self._search_distances(min(len(chain), _core.BATCH_BLOCKS_MAX))
         first = self._ask(chain, self._sizes, reach, (counted, gaps), count_if_final)
         return PendingMatch(first, ask_again if self._mixed_sizes else None)
 
@@ -240,7 +240,7 @@ class GroupMatcher:
         self._native.match_groups_async(asked, groups, *counted_and_gaps, transfer)
         return transfer
 
-    def _lacks_sizes(self, match: GroupMatch) -> bool:
+    def _needs_other_tp_sizes(self, match: GroupMatch) -> bool:
         """Returns whether the lookup may have missed blocks that were saved at another TP size."""
         keys = self._keys
         if not self._mixed_sizes or not len(held := np.flatnonzero(match.writers(keys.primary))):
@@ -292,7 +292,7 @@ class GroupMatcher:
         with contextlib.suppress(StoreClosed):
             self._native.count_unread("incomplete", max(0, lacking))
 
-    def _reaches(self, blocks: int) -> list[int]:
+    def _search_distances(self, blocks: int) -> list[int]:
         """Returns how far back from the end of the cached prefix to search in each KV group.
 
         Sliding-window and recurrent layers need only the last blocks, so a short search saves time.
@@ -323,7 +323,7 @@ class PendingMatch:
     ) -> None:
         self._transfer, self._ask_again = transfer, ask_again
 
-    def _follow(self) -> None:
+    def _retry_if_needed(self) -> None:
         """Retries the lookup once if it may have missed blocks saved with another TP size."""
         if self._ask_again is not None:
             self._transfer = self._ask_again(self._transfer.wait()) or self._transfer
@@ -334,7 +334,7 @@ class PendingMatch:
         if not self._transfer.done():
             return False
         with contextlib.suppress(KvstoreError):  # `wait` will raise the error later.
-            self._follow()
+            self._retry_if_needed()
         return self._transfer.done()
 
     def wait(self) -> GroupMatch:
@@ -342,5 +342,5 @@ class PendingMatch:
 
         The lookup may need a second request, so the wait can last up to twice `match_timeout_s`.
         """
-        self._follow()
+        self._retry_if_needed()
         return self._transfer.wait()

@@ -190,9 +190,9 @@ class LayerSave(_Steps[PutResult]):
         self._missing = set(range(len(self._band_of)))
         self._grants: _core.Grants | None = None
         self._open = True
-        # `_early` queues the writes that arrive before the node has reserved memory for them.
-        # The `_changed` lock guards `_early`.
-        self._early: list[tuple[Any, ...]] | None = []
+        # `_deferred_steps` queues the writes that arrive before the node has reserved memory.
+        # The `_changed` lock guards `_deferred_steps`.
+        self._deferred_steps: list[tuple[Any, ...]] | None = []
         reserver.submit(self._begin, reserve)
 
     @property
@@ -259,15 +259,15 @@ class LayerSave(_Steps[PutResult]):
 
     def _then(self, step: Callable[..., PutResult | None], *given: Any) -> None:
         with self._changed:
-            if self._early is None:
+            if self._deferred_steps is None:
                 super()._then(step, *given)
             else:
-                self._early.append((step, *given))
+                self._deferred_steps.append((step, *given))
 
     def _begin(self, reserve: Callable[[], _core.Grants]) -> None:
         self._run(self._reserve, reserve)
         with self._changed:
-            early, self._early = self._early or [], None
+            early, self._deferred_steps = self._deferred_steps or [], None
             for each in early:
                 self._then(*each)
 
@@ -315,9 +315,9 @@ class LayerLoad(_Steps[GetResult]):
         self._first, self._has_more = 0, False
         self._codes = np.full(len(call.pages), Status.MISS, np.uint8)
         self._leases: _core.Leases | None = None
-        # `_good` is the number of leading blocks that were found and have had no read error so far.
-        # `_arrived` is the number of layers loaded so far.
-        self._good = self._arrived = 0
+        # `_valid_prefix_blocks` counts the leading blocks that were found and read without error.
+        # `_layers_loaded` is the number of layers loaded so far.
+        self._valid_prefix_blocks = self._layers_loaded = 0
         # Set up all copies now, so that they do not wait for kernels that the engine queues later.
         self._buffers = [band.pages.buffers(call.pages, True) for band in call.bands]
         self._then(self._lookup)
@@ -331,10 +331,10 @@ class LayerLoad(_Steps[GetResult]):
         Raises TimeoutError after `timeout` seconds. Other errors are the same as for `Store.get`.
         """
         layer = self._checked(layer)
-        self._wait_for(lambda: self._arrived > layer or self.done(), timeout)
+        self._wait_for(lambda: self._layers_loaded > layer or self.done(), timeout)
         if self._error is not None:
             raise self._error
-        return self._good
+        return self._valid_prefix_blocks
 
     def _lookup(self) -> GetResult | None:
         first, whole = self._first, self._bands[-1].first + self._bands[-1].length
@@ -344,9 +344,13 @@ class LayerLoad(_Steps[GetResult]):
             return self._failed(Status.UNAVAILABLE)
         lengths = self._leases.lengths()
         end = first + len(lengths)
-        self._good = next((i for i, length in enumerate(lengths, first) if length != whole), end)
-        self._has_more = first < self._good == end < len(self._pages) and self._is_held(end)
-        self._codes[first : self._good] = Status.OK
+        self._valid_prefix_blocks = next(
+            (i for i, length in enumerate(lengths, first) if length != whole), end
+        )
+        self._has_more = first < self._valid_prefix_blocks == end < len(
+            self._pages
+        ) and self._is_held(end)
+        self._codes[first : self._valid_prefix_blocks] = Status.OK
         return self._read(0)
 
     def _read(self, number: int) -> GetResult | None:
@@ -356,7 +360,7 @@ class LayerLoad(_Steps[GetResult]):
         """
         assert self._leases is not None
         band, buffers = self._bands[number], self._buffers[number]
-        first, good = self._first, self._good
+        first, good = self._first, self._valid_prefix_blocks
         if good == first:
             return self._outcome()
         try:
@@ -367,10 +371,10 @@ class LayerLoad(_Steps[GetResult]):
             codes = bytes([Status.UNAVAILABLE]) * (good - first)
         self._codes[first:good] = np.frombuffer(codes, np.uint8)
         if len(failed := np.flatnonzero(self._codes[:good] != Status.OK)):
-            self._good, self._has_more = int(failed[0]), False
-            self._codes[self._good : good] = self._codes[self._good]
+            self._valid_prefix_blocks, self._has_more = int(failed[0]), False
+            self._codes[self._valid_prefix_blocks : good] = self._codes[self._valid_prefix_blocks]
         if not self._has_more:
-            self._arrived = band.layers.stop
+            self._layers_loaded = band.layers.stop
         if number + 1 < len(self._bands):
             self._then(self._read, number + 1)
         elif self._has_more:
@@ -382,14 +386,14 @@ class LayerLoad(_Steps[GetResult]):
     def _begin_next_pass(self) -> None:
         """Releases the current batch of blocks, and starts loading the next batch."""
         self._release()
-        self._first = self._good
+        self._first = self._valid_prefix_blocks
         pages = self._pages[self._first :]
         # This load has already waited for the engine's CUDA stream, so it need not wait again.
         self._buffers = [band.pages.buffers(pages, True, False) for band in self._bands]
         self._then(self._lookup)
 
     def _failed(self, status: Status) -> GetResult:
-        self._codes[self._first :], self._good = status, self._first
+        self._codes[self._first :], self._valid_prefix_blocks = status, self._first
         return self._outcome()
 
     def _outcome(self) -> GetResult:

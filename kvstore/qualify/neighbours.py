@@ -15,7 +15,9 @@ _Work = Callable[[], object]
 _ROUNDS: Final = 3
 # Each workload is repeated a fixed number of times, so that the ranks' all-reduce calls match up.
 _REPEATS: Final = 200
-_SIDE: Final = 8192  # The test matrix is square, and its side equals Llama-70B's `hidden_size`.
+_HIDDEN_SIZE: Final = (
+    8192  # The test matrix is square, and its side equals Llama-70B's `hidden_size`.
+)
 _DECODED_TOKENS: Final = 64
 _GRAPH_KERNELS: Final = 32
 
@@ -30,7 +32,7 @@ def slowdowns(number: int, ranks: int, meeting_file: str, transfer: _Work) -> di
     if not torch.cuda.is_available():
         return {}
     torch.cuda.set_device(number)
-    matrix = torch.randn(_SIDE, _SIDE, dtype=torch.float16, device="cuda")
+    matrix = torch.randn(_HIDDEN_SIZE, _HIDDEN_SIZE, dtype=torch.float16, device="cuda")
     works: dict[str, _Work] = {"a cuBLAS product": lambda: matrix @ matrix}
     works["a CUDA graph"] = _graph(torch, lambda: matrix[:_DECODED_TOKENS] @ matrix)
     if ranks > 1:

@@ -23,7 +23,7 @@ Uint64Array = npt.NDArray[np.uint64]
 _STEP: Final = 0x9E3779B97F4A7C15
 _PIECE_WORDS: Final = 8_192  # A block's payload is generated 64 KiB at a time.
 # The scratch buffer has this many 8-byte words (256 KiB), so that it fits in the L2 cache.
-_PIECE_ROWS_WORDS: Final = 32_768
+_SCRATCH_WORDS: Final = 32_768
 _WORD: Final = np.dtype("<u8")
 
 
@@ -128,7 +128,7 @@ def _pieces(mixed: Uint64Array, block_bytes: int) -> Iterator[tuple[slice, slice
     All pieces share one buffer, so each is valid only until the next is requested.
     """
     words = min(-(-block_bytes // 8), _PIECE_WORDS)
-    rows_max = max(1, min(len(mixed), _PIECE_ROWS_WORDS // words))
+    rows_max = max(1, min(len(mixed), _SCRATCH_WORDS // words))
     ramp = np.arange(1, words + 1, dtype=np.uint64) * np.uint64(_STEP)
     scratch = np.empty((rows_max, words), dtype=_WORD)
     scratch_bytes = scratch.view(np.uint8)

@@ -195,7 +195,7 @@ class _Generator:
         return self._chat(timestamp_ms, chat, self.shape.turn_tokens)
 
     def _tool_call(self, timestamp_ms: int) -> Request:
-        tool = self.tools[self._ranked(len(self.tools))]
+        tool = self.tools[self._draw_zipf(len(self.tools))]
         own = min(
             self._length(self.shape.tool_own_tokens), self.shape.input_tokens_max - tool.tokens
         )
@@ -218,7 +218,7 @@ class _Generator:
         return request
 
     def _new_chat(self) -> _Prompt:
-        system = self.systems[self._ranked(len(self.systems))]
+        system = self.systems[self._draw_zipf(len(self.systems))]
         return _Prompt(system.tokens, self._shared_ids(system))
 
     def _shared_prompts(self, count: int, tokens: tuple[int, int]) -> list[_Prompt]:
@@ -228,17 +228,17 @@ class _Generator:
 
     def _shared_ids(self, prompt: _Prompt) -> list[int]:
         """Returns the ids of the prompt's full blocks, as a copy that the caller may extend."""
-        self._name_full_blocks(prompt)
+        self._assign_block_ids(prompt)
         return list(prompt.full_ids)
 
     def _ids(self, prompt: _Prompt) -> tuple[int, ...]:
-        self._name_full_blocks(prompt)
+        self._assign_block_ids(prompt)
         if prompt.tokens % BLOCK_TOKENS == 0:
             return tuple(prompt.full_ids)
         # A partial block is never shared, so it gets a unique id.
         return (*prompt.full_ids, self._take_id())
 
-    def _name_full_blocks(self, prompt: _Prompt) -> None:
+    def _assign_block_ids(self, prompt: _Prompt) -> None:
         while len(prompt.full_ids) < prompt.tokens // BLOCK_TOKENS:
             prompt.full_ids.append(self._take_id())
 
@@ -247,7 +247,7 @@ class _Generator:
         self.next_id += 1
         return taken
 
-    def _ranked(self, count: int) -> int:
+    def _draw_zipf(self, count: int) -> int:
         weights = np.cumsum(1.0 / np.arange(1, count + 1))
         return bisect.bisect(
             weights.tolist(), float(self.random.random() * weights[-1]), hi=count - 1

@@ -69,14 +69,14 @@ class RankedCache:
         self._rank = rank
         self._next_requests = next_requests
         self._request = 0
-        self._held: dict[int, int] = {}  # `_held` maps each cached block to its eviction score.
+        self._scores: dict[int, int] = {}  # `_scores` maps each cached block to its eviction score.
         self._counts: Counter[int] = Counter()
         # `_order` is a heap of (eviction score, block id). Eviction skips its outdated entries.
         self._order: list[tuple[int, int]] = []
 
     def use(self, ids: Sequence[int], _time_ms: int = 0, /) -> tuple[int, list[int]]:
         """Serves a request. Returns (length of its cached prefix in blocks, evicted block ids)."""
-        held, counts, order, rank = self._held, self._counts, self._order, self._rank
+        held, counts, order, rank = self._scores, self._counts, self._order, self._rank
         hits = leading_run(held, ids)
         evicted: list[int] = []
         for depth, (key, following) in enumerate(zip(ids, next(self._next_requests), strict=True)):

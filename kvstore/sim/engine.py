@@ -89,13 +89,15 @@ class Engine:
         # This heap orders the decoding requests by the step at which they finish.
         self._running: list[tuple[int, int, Served]] = []
         self._context_tokens = 0
-        # `_computed` counts the tokens of the current prompt that chunked prefill has processed.
-        self._computed = 0
+        # `_prefilled_tokens` counts the current prompt's tokens that are already prefilled.
+        self._prefilled_tokens = 0
         # `_prompt_steps` is the number of prefill steps in progress, which is 0 or 1.
         self._prompt_steps = 0
         # `_step` counts the decode steps that have been simulated so far.
         self._step = 0
-        self._since_s = 0.0  # `_since_s` is the time of the engine's last simulation event.
+        self._last_event_s = (
+            0.0  # `_last_event_s` is the time of the engine's last simulation event.
+        )
         self._step_s = 0.0
         # `_steps` is the number of decode steps that the next call to `wake` will complete.
         self._steps = 0
@@ -142,12 +144,12 @@ class Engine:
     def _note_gaps(self, now: float) -> None:
         self._step += self._steps
         if self._steps:
-            step_s = (now - self._since_s) / self._steps
-            run = _StepRun(self._steps, step_s, self._since_s, self._waited_s)
+            step_s = (now - self._last_event_s) / self._steps
+            run = _StepRun(self._steps, step_s, self._last_event_s, self._waited_s)
             self._step_runs.append(run)
             self._waited_s = 0.0
         elif self._prompt_steps:
-            self._waited_s += now - self._since_s
+            self._waited_s += now - self._last_event_s
 
     def _slowest_gaps(self, request: Served) -> float:
         """Returns the mean of the request's slowest 10% of inter-token latencies."""
@@ -175,14 +177,14 @@ class Engine:
             self._steps = 0
             self.next_s = now
         elif not self._prompt_steps and self._steps:
-            begun = max(0, math.ceil((now - self._since_s) / self._step_s - 1e-9))
+            begun = max(0, math.ceil((now - self._last_event_s) / self._step_s - 1e-9))
             if begun < self._steps:
                 self._steps = begun
-                self.next_s = max(now, self._since_s + begun * self._step_s)
+                self.next_s = max(now, self._last_event_s + begun * self._step_s)
 
     def _plan(self, now: float) -> None:
         """Starts the next prefill or series of decode steps, and sets `next_s` to its end time."""
-        self._since_s = now
+        self._last_event_s = now
         self._prompt_steps = self._steps = 0
         room = len(self._running) < (1 if self._mode == "single" else BATCH_MAX)
         self._step_s = self._cost.step(len(self._running), self._context_tokens)
@@ -201,9 +203,9 @@ class Engine:
         """
         if self._mode == "chunked":
             self._steps = 1 if self._running else 0
-            end = min(request.tokens, self._computed + CHUNK_TOKENS)
-            took_s = self._cost.prefill(end, self._computed)
-            self._computed = end
+            end = min(request.tokens, self._prefilled_tokens + CHUNK_TOKENS)
+            took_s = self._cost.prefill(end, self._prefilled_tokens)
+            self._prefilled_tokens = end
             request.prefill_s += took_s
             return took_s + self._step_s - self._cost.step(0, 0)
         if self._cache is not None:
@@ -214,9 +216,9 @@ class Engine:
 
     def _end_prompt(self, now: float) -> None:
         if self._mode == "chunked":
-            if self._computed < self._prompts[0].tokens:
+            if self._prefilled_tokens < self._prompts[0].tokens:
                 return
-            self._computed = 0
+            self._prefilled_tokens = 0
         request = self._prompts.popleft()
         request.first_token_s = now
         self._joining.append(request)

@@ -73,7 +73,13 @@ def test_a_request_goes_on_where_an_engine_is_left(
         assert figures["disaggregated_total"] == len(prefills)  # No prompt is prefilled twice.
         assert (figures["retried_total"], figures["wasted_tokens_total"]) == (1, 0)
         conductor = p.fleet._conductor
-        await soon(lambda: not any(conductor._coming + conductor._decoding + conductor._contexts))
+        await soon(
+            lambda: (
+                not any(
+                    conductor._assigned_requests + conductor._decoding + conductor._context_tokens
+                )
+            )
+        )
 
     run(test, roles=roles)
 

@@ -200,7 +200,7 @@ def test_engines_of_a_file_come_and_go_and_no_answer_is_cut(
         write(f"{y}\n")
         await soon(lambda: proxy.fleet.engines[0].role == "engine")
         write("what is this line\n")
-        await soon(lambda: proxy.fleet._discovery._troubles["file"])
+        await soon(lambda: proxy.fleet._discovery._last_errors["file"])
         assert "data: y" in (await ask(client, url, PROMPT))[1]
         engines[0].gate.set()
         assert await running == (200, "data: x\n\n" * 3)

@@ -155,13 +155,13 @@ TEST_CASE("removals are deferred until the drop of their namespace is stored") {
 
 TEST_CASE("the oldest of too many forgotten members go, with what they have missed") {
   MemberRecords member_records;
-  for (uint64_t epoch = 1000; epoch > 1000 - MemberRecords::kAwayMax - 1; --epoch) {
+  for (uint64_t epoch = 1000; epoch > 1000 - MemberRecords::kExpiredRecordsMax - 1; --epoch) {
     member_records.activate(record_of(epoch));
     member_records.forget(epoch);
     defer(member_records, kOurs, 1, {epoch});
     member_records.tidy();
   }
-  CHECK(member_records.records().size() == MemberRecords::kAwayMax);
+  CHECK(member_records.records().size() == MemberRecords::kExpiredRecordsMax);
   CHECK((member_records.find(1000) == nullptr && member_records.missed_by(1000).empty()));
 }
 

@@ -462,7 +462,7 @@ class Objects:
                 left = {name for name in left if self.store.touch([name])}
             self._remove(names[part])
             # The master's index lags behind the nodes, so wait until it has dropped all these keys.
-            self._until_gone(names[part])
+            self._wait_until_unlisted(names[part])
             found = []
             # If a key is listed twice, only its first occurrence returns OK.
             for name in names[part]:
@@ -494,7 +494,7 @@ class Objects:
             self._soft_pins.forget(names)
         return reached, was_pinned
 
-    def _until_gone(self, names: list[Key]) -> None:
+    def _wait_until_unlisted(self, names: list[Key]) -> None:
         """Waits until the master's index no longer lists the removed objects.
 
         Mooncake's callers expect a removal to be visible as soon as the call returns.
@@ -517,7 +517,7 @@ class Objects:
                 self.store.clear()
                 with self._lock:
                     self._soft_pins = SoftPins()
-                self._until_gone(list(names)[:BATCH_MAX])
+                self._wait_until_unlisted(list(names)[:BATCH_MAX])
                 return len(names)
         except KvstoreError as error:
             return self._code_of(error)

@@ -144,7 +144,7 @@ class MooncakeDistributedStore:
     def unregister_buffer(self, buffer_ptr: int) -> int:
         return self._buffers.unregister(int(buffer_ptr))
 
-    def _lists(self, count: int, addresses: Rows, sizes: Rows) -> list[Any] | None:
+    def _buffer_lists(self, count: int, addresses: Rows, sizes: Rows) -> list[Any] | None:
         """Converts raw addresses and sizes into one list of buffers per object.
 
         `count` is the number of objects. Returns None if either input has a different length.
@@ -154,7 +154,7 @@ class MooncakeDistributedStore:
         rows = zip(addresses, sizes, strict=True)
         return [self._buffers.pieces(*row) if len(row[0]) == len(row[1]) else [] for row in rows]
 
-    def _singles(self, count: int, addresses: Sequence[int], sizes: Sequence[int]) -> Any:
+    def _single_buffers(self, count: int, addresses: Sequence[int], sizes: Sequence[int]) -> Any:
         fits = count == len(addresses) == len(sizes)
         return self._buffers.pieces(addresses, sizes) if fits else None
 
@@ -202,7 +202,7 @@ class MooncakeDistributedStore:
         sizes: Sequence[int],
         config: ReplicateConfig | None = None,
     ) -> list[int]:
-        return self._put(keys, self._singles(len(keys), buffer_ptrs, sizes), config)
+        return self._put(keys, self._single_buffers(len(keys), buffer_ptrs, sizes), config)
 
     def batch_put_from_multi_buffers(
         self,
@@ -211,7 +211,7 @@ class MooncakeDistributedStore:
         all_sizes: Rows,
         config: ReplicateConfig | None = None,
     ) -> list[int]:
-        return self._put(keys, self._lists(len(keys), all_buffer_ptrs, all_sizes), config)
+        return self._put(keys, self._buffer_lists(len(keys), all_buffer_ptrs, all_sizes), config)
 
     def batch_put_session_start(
         self, keys: Sequence[Key], sizes: Sequence[int], config: ReplicateConfig | None = None
@@ -265,7 +265,7 @@ class MooncakeDistributedStore:
         sizes: Sequence[int],
         config: ReplicateConfig | None = None,
     ) -> list[int]:
-        return self._upsert(keys, self._singles(len(keys), buffer_ptrs, sizes), config)
+        return self._upsert(keys, self._single_buffers(len(keys), buffer_ptrs, sizes), config)
 
     # ---- get
 
@@ -325,7 +325,7 @@ class MooncakeDistributedStore:
     def batch_get_into(
         self, keys: Sequence[Key], buffer_ptrs: Sequence[int], sizes: Sequence[int]
     ) -> list[int]:
-        return self._get_into(keys, self._singles(len(keys), buffer_ptrs, sizes))
+        return self._get_into(keys, self._single_buffers(len(keys), buffer_ptrs, sizes))
 
     def batch_get_into_multi_buffers(
         self,
@@ -334,7 +334,7 @@ class MooncakeDistributedStore:
         all_sizes: Rows,
         prefer_alloc_in_same_node: bool = False,
     ) -> list[int]:
-        found = self._get_into(keys, self._lists(len(keys), all_buffer_ptrs, all_sizes))
+        found = self._get_into(keys, self._buffer_lists(len(keys), all_buffer_ptrs, all_sizes))
         # Reject an object that is smaller than its buffers, since it has a different KV shape.
         for i, (count, sizes) in enumerate(zip(found, all_sizes, strict=False)):
             if self._objects and 0 <= count < sum(sizes):
@@ -413,7 +413,7 @@ class MooncakeDistributedStore:
         def checked() -> Any:
             for address, size in zip(addresses, sizes, strict=False):
                 tensors.layout_of(self._host_memory(address, size))
-            return self._singles(count, addresses, sizes)
+            return self._single_buffers(count, addresses, sizes)
 
         return self._or_none(checked)
 

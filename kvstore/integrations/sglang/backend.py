@@ -41,7 +41,7 @@ from kvstore.types import Status
 _log = logging.getLogger("kvstore.sglang")
 # SGLang and kvstore share one config dict. These options are SGLang's, so the backend skips them.
 # SGLang passes some of these options only when a decode server offloads KV.
-_OF_SGLANG: Final = (
+_SGLANG_OPTIONS: Final = (
     *("backend_name", "module_path", "class_name", "interface_v1", "file_storage_path"),
     *("hicache_storage_pass_prefix_keys", "tp_lcm_size", "allocator", "prefetch_threshold"),
     *("prefetch_timeout_base", "prefetch_timeout_per_ki_token"),
@@ -63,7 +63,7 @@ class KvstoreHiCache(HiCacheStorage):
     def __init__(self, storage_config: Any, arguments: Any = None) -> None:
         self._config = storage_config
         extra = storage_config.extra_config
-        given = {name: value for name, value in extra.items() if name not in _OF_SGLANG}
+        given = {name: value for name, value in extra.items() if name not in _SGLANG_OPTIONS}
         options = AdapterOptions(
             given, "--hicache-storage-backend-extra-config", ("model", "weights")
         )
@@ -88,7 +88,7 @@ class KvstoreHiCache(HiCacheStorage):
         self._warnings.connected(self._store, spec.model)
         self._pools: dict[str, Pages] = {}
         # In these pools, a hit needs every page of the prefix.
-        self._whole = {"kv"}
+        self._whole_prefix_pools = {"kv"}
         # For SGLang's metrics, each load and save is recorded as (pages, GiB/s).
         self._loads: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)
         self._saves: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)
@@ -140,12 +140,14 @@ class KvstoreHiCache(HiCacheStorage):
         """Returns a helper for reporting prompts, or None if this rank should not report them."""
         if getattr(extra_info, "prefix_keys", None) is None or self._stale():
             return None
-        whole = [pages for name, pages in self._pools.items() if name in self._whole]
+        whole = [pages for name, pages in self._pools.items() if name in self._whole_prefix_pools]
         chains = Chains(whole, self._config.tp_rank)
         return chains if chains.is_reported_here else None
 
     def _note_policies(self, transfers: list[Any]) -> None:
-        self._whole |= {str(t.name) for t in transfers if t.hit_policy == PoolHitPolicy.ALL_PAGES}
+        self._whole_prefix_pools |= {
+            str(t.name) for t in transfers if t.hit_policy == PoolHitPolicy.ALL_PAGES
+        }
 
     def _report_lookup(
         self, keys: list[str], extra_info: Any, hits: int = 0, tails: Sequence[Tail] = ()
@@ -242,7 +244,7 @@ class KvstoreHiCache(HiCacheStorage):
         self._report_lookup(keys, extra_info)
         if (held := self._held([pages], keys)) is None:
             return 0
-        return self._counted([pages], keys, int(restorable(held[0], None).sum()))
+        return self._record_lookup([pages], keys, int(restorable(held[0], None).sum()))
 
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: list[Any] | None = None, extra_info: Any = None
@@ -263,12 +265,12 @@ class KvstoreHiCache(HiCacheStorage):
             for name, each in zip(names, ends, strict=True)
         }
         by_all = (np.flatnonzero(np.logical_and.reduce(ends)) + 1).tolist()
-        hits = self._counted(pools, keys, by_all[-1] if by_all else 0)
+        hits = self._record_lookup(pools, keys, by_all[-1] if by_all else 0)
         tails = [(pages, keys[:hits][-n:]) for pages, n in zip(pools, windows, strict=True) if n]
         self._report_lookup(keys, extra_info, hits, tails)
         return PoolTransferResult(hits, longest, by_all)
 
-    def _counted(self, pools: list[Pages], keys: list[str], hits: int) -> int:
+    def _record_lookup(self, pools: list[Pages], keys: list[str], hits: int) -> int:
         """Records a lookup in the store's hit statistics, and returns `hits`.
 
         A page counts once, even if it is stored as several blocks. All ranks make the same lookup,
@@ -360,11 +362,11 @@ class KvstoreHiCache(HiCacheStorage):
                 speeds.append(speed)
         return stats
 
-    def _by_copies(self, *_: Any, **__: Any) -> NoReturn:
+    def _refuse_copy_interface(self, *_: Any, **__: Any) -> NoReturn:
         raise NotImplementedError("kvstore moves pages in place, by batch_get_v1 and batch_set_v1")
 
     # These methods are SGLang's deprecated interface, which copies pages.
-    get = set = batch_get = batch_set = _by_copies
+    get = set = batch_get = batch_set = _refuse_copy_interface
 
 
 def _window(transfer: Any) -> int | None:

@@ -154,15 +154,15 @@ def updates() -> int:
     from sglang.srt.model_executor.model_runner_components import weight_updater as of_runner
 
     return (
-        _calls(of_scheduler.SchedulerWeightUpdaterManager, "_observe_weight_load")
+        _count_calls(of_scheduler.SchedulerWeightUpdaterManager, "_observe_weight_load")
         # We cannot wrap the scheduler's update methods, as SGLang already holds references to them.
         # To detect in-place weight updates, wrap the model runner's methods.
-        + _calls(of_runner.WeightUpdater, "begin_weight_update")
-        + _calls(of_runner.WeightUpdater, "end_weight_update")
+        + _count_calls(of_runner.WeightUpdater, "begin_weight_update")
+        + _count_calls(of_runner.WeightUpdater, "end_weight_update")
     )
 
 
-def _calls(owner: type, name: str) -> int:
+def _count_calls(owner: type, name: str) -> int:
     method: Callable[..., Any] = getattr(owner, name)
     if not hasattr(method, "kvstore_calls"):
 

@@ -242,7 +242,7 @@ _INERT: Final = _names(
 
 # These arguments cause only rounding differences in the KV, so they do not prevent sharing it.
 # These arguments were classified by reading SGLang's source, and have not been tested.
-_REASONED: Final = _names(
+_ROUNDING_ONLY: Final = _names(
     # These arguments only choose where weights and lookup tables are kept, so the KV is unchanged.
     """
     cpu_offload_gb dense_dwdp_size dwdp_size enable_draft_weights_cpu_backup enable_hi_engram
@@ -361,4 +361,4 @@ _REASONED: Final = _names(
     """,
 )
 
-NEUTRAL: Final = _INERT | _REASONED
+NEUTRAL: Final = _INERT | _ROUNDING_ONLY

@@ -41,7 +41,7 @@ def identify(named: str) -> tuple[str, Identity]:
     `named` is the value of the "weights" option. If it is set, it is hashed instead of the weight
     files. Raises InvalidArgument.
     """
-    of_server, weights = _of_server(), served_weights()
+    of_server, weights = _server_facts(), served_weights()
     more, details = list(weights.settings.items()), dict[str, str]()
     if named and _updates_by_name.setdefault(named, updates()) != updates():
         raise InvalidArgument(f'the weights have been updated since they were named "{named}"')
@@ -56,7 +56,7 @@ def identify(named: str) -> tuple[str, Identity]:
         raise InvalidArgument(f"{weights.unread_because} reads no weight files; {_ADVICE}")
     else:
         for role, (path, revision) in zip(roles, weights.sources, strict=False):
-            files, config = _of_files(_folder(path, revision, weights.download_dir), weights)
+            files, config = _identify_files(_folder(path, revision, weights.download_dir), weights)
             more += [(f"{role}'s files", files.fingerprint), (f"{role}'s config.json", config)]
             # Hash the context length for LongRoPE models, because their KV depends on it.
             length = weights.context_length if "longrope" in config else ""
@@ -72,7 +72,7 @@ def generation() -> tuple[int, str]:
     return updates(), weight_version()
 
 
-def _of_server() -> list[tuple[str, str]]:
+def _server_facts() -> list[tuple[str, str]]:
     version = sglang_version()
     SGLANG.check(version)
     if warning := SGLANG.warning(version):
@@ -88,7 +88,7 @@ def _of_server() -> list[tuple[str, str]]:
     return release + setting_facts(settings)
 
 
-def _of_files(folder: Path, weights: Weights) -> tuple[Identity, str]:
+def _identify_files(folder: Path, weights: Weights) -> tuple[Identity, str]:
     """Returns the fingerprint of the weight files, and the text of config.json."""
     load_format = None if SGLANG.is_literal(sglang_version()) else weights.load_format
     try:

@@ -83,7 +83,7 @@ class Chunks:
     def __init__(self, store: kvstore.Store, rows: npt.NDArray[Any], warnings: Warnings) -> None:
         self._store, self._rows, self._warnings = store, rows, warnings
         self._row_bytes: int = rows.strides[0]
-        self._unasked: list[tuple[Lookups, bytes]] = []
+        self._queued_lookups: list[tuple[Lookups, bytes]] = []
         self._asked: list[
             tuple[list[tuple[Lookups, bytes]], kvstore.Keys, kvstore.Transfer[Any]]
         ] = []
@@ -109,12 +109,12 @@ class Chunks:
         """
         if name not in lookups.held:
             lookups.held[name] = None
-            self._unasked.append((lookups, name))
+            self._queued_lookups.append((lookups, name))
         return lookups.held[name]
 
     def flush(self) -> None:
         """Sends the queued lookups of all requests to the store in batches."""
-        unasked, self._unasked = self._unasked, []
+        unasked, self._queued_lookups = self._queued_lookups, []
         for at in range(0, len(unasked), _core.BATCH_BLOCKS_MAX):
             batch = unasked[at : at + _core.BATCH_BLOCKS_MAX]
             keys = self._keys([_salted(lookups.salt, name) for lookups, name in batch])
@@ -223,7 +223,7 @@ class Chunks:
 
     def busy(self) -> bool:
         """Returns whether any lookup or job is still queued or in flight."""
-        return bool(self._unasked or self._asked or self._jobs)
+        return bool(self._queued_lookups or self._asked or self._jobs)
 
     def wait(self) -> list[Ended]:
         """Waits until every job has finished or timed out, and returns their results."""

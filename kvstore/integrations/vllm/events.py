@@ -179,7 +179,7 @@ class HostEvents(SaveEvents):
         # `_lock` guards `_ready`, `_moved`, and the flags and counters below.
         self._lock = threading.Lock()
         self._moved: list[_Moved] = []
-        self._cleared = self._outdated = self._closed = False
+        self._cleared = self._weights_changed = self._closed = False
         # These counters say how many polls of the nodes have been requested and completed.
         self._asked = self._done = 0
         self._busy_until = 0.0  # Only the scheduler's thread uses this deadline.
@@ -208,7 +208,7 @@ class HostEvents(SaveEvents):
     def on_new_weights(self) -> None:
         self._saves.clear()
         with self._lock:
-            self._moved, self._outdated = [], True
+            self._moved, self._weights_changed = [], True
         self._add([])
 
     def _add(self, moved: list[_Moved]) -> None:
@@ -272,9 +272,9 @@ class HostEvents(SaveEvents):
                 self._moved,
                 self._asked,
                 self._cleared,
-                self._outdated,
+                self._weights_changed,
             )
-            self._moved, self._cleared, self._outdated = [], False, False
+            self._moved, self._cleared, self._weights_changed = [], False, False
         if cleared:
             blocks.report_again()
         if outdated:

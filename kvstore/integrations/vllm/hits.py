@@ -50,21 +50,23 @@ class Rules:
             for i, group in enumerate(groups)
             if i not in self.skipped and internals.is_draft_window(group)
         ]
-        self._foreign = {
+        self._unknown_layer_tables = {
             i
             for i, group in enumerate(groups)
             if any(layer.foreign for layer in internals.named_layers(group).values())
         }
         # With some layer types, decode and prefill compute different KV for the same token.
         # For unknown layer types, save the KV from decoding only if vLLM would cache it too.
-        self.saves_answers = not self._foreign or vllm_config.cache_config.enable_prefix_caching
+        self.saves_answers = (
+            not self._unknown_layer_tables or vllm_config.cache_config.enable_prefix_caching
+        )
 
     def pages_to_save(
         self, request: Any, table: int, group: kvstore.KVGroup, pages: list[int], blocks: range
     ) -> list[int]:
         """Returns the page of each block in `blocks`, or 0 for a block that should not be saved."""
         pages = pages[blocks.start : blocks.stop]
-        if table not in self._foreign or group.kind != "window":
+        if table not in self._unknown_layer_tables or group.kind != "window":
             return pages
         # We do not know this type of sliding-window layer, so save only what vLLM itself caches.
         # Saving all of DeepSeek-V4's sliding-window pages would take several times more space.
@@ -143,16 +145,16 @@ class Hits:
         num_tails: int,
     ) -> None:
         self._rules, self._groups, self.blocks = rules, groups, blocks
-        # `_tails[group][i]` is nonzero if a stored partial block ends at token `i * rules.step`.
-        # A nonzero value in `_tails` is the tensor-parallel size at which the block was saved.
-        self._tails = []
+        # `_tail_tp_sizes[group][i]` describes the partial block that ends at `i * rules.step`.
+        # Each value is the TP size of the engine that saved the block, or 0 if none is stored.
+        self._tail_tp_sizes = []
         for number, (table, group) in enumerate(groups):
             # Blocks before the draft model's sliding window are never read, so treat them as hits.
             if table in rules.draft_windows:
                 blocks.writers(number)[: group.first_needed(num_tokens)] = 1
             if tails is not None:
                 row = tails.writers(number)[:: rules.unit // group.block_tokens]
-                self._tails.append(np.pad(row, (1 + num_tails - len(row), 0)))
+                self._tail_tp_sizes.append(np.pad(row, (1 + num_tails - len(row), 0)))
 
     def in_blocks(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
         """Returns the length in tokens of the longest hit that consists of full blocks.
@@ -169,16 +171,16 @@ class Hits:
     def longest(self, *, limit: int, computed: int = 0, lookahead: int = 0) -> int:
         """Returns the length of the longest hit in tokens, which may end inside a block."""
         tokens = self.in_blocks(computed=computed, limit=limit, lookahead=lookahead)
-        if not self._tails:
+        if not self._tail_tp_sizes:
             return tokens
         step = self._rules.step
-        last = min(limit // step, len(self._tails[0]) - 1)
+        last = min(limit // step, len(self._tail_tp_sizes[0]) - 1)
         ends = np.arange(max(tokens, computed) // step + 1, last + 1) * step
         for number, (_, group) in enumerate(self._groups):
             size, row = group.block_tokens, self.blocks.writers(number)
             missing = np.concatenate(([0], np.cumsum(row == 0)))
             first = np.maximum(group.first_needed(ends), computed // size)
-            has_tail = (ends % size == 0) | (self._tails[number][ends // step] > 0)
+            has_tail = (ends % size == 0) | (self._tail_tp_sizes[number][ends // step] > 0)
             ends = ends[has_tail & (missing[ends // size] == missing[first])]
         return int(ends[-1]) if len(ends) else tokens
 
@@ -206,7 +208,7 @@ class Hits:
                 writers = self.blocks.writers(number)[first:end].tolist()
                 spans.append(Span(number, first, pages[first:end], writers))
             if inside:
-                writer = int(self._tails[number][tokens // self._rules.step])
+                writer = int(self._tail_tp_sizes[number][tokens // self._rules.step])
                 spans.append(Span(number, end, [pages[end]], [writer]))
         return without_null_pages(spans)
 

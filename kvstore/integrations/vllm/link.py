@@ -277,7 +277,7 @@ class Link:
         return {
             "namespace": self.store.spec.namespace_id.hex(),
             "node": self._options.node,
-            "host": _machine(),
+            "host": _boot_id(),
             "groups": " ".join(groups),
         }
 
@@ -331,7 +331,7 @@ class Link:
             self._node.close()
 
 
-def _machine() -> str:
+def _boot_id() -> str:
     """Returns the kernel's boot id, by which the master identifies this host.
 
     All containers on a host see the same boot id.

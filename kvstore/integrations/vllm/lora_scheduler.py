@@ -78,7 +78,7 @@ class SchedulerAdapters:
             if adapter is not None and adapter.digest is None:
                 adapter.answers[worker] = digest
                 if len(adapter.answers) == self._num_workers:
-                    adapter.digest = _joined(adapter.answers)
+                    adapter.digest = _combined_digest(adapter.answers)
         for ticket in report.outdated:
             if ticket in self._adapters:
                 self._adapters[ticket].digest = b""
@@ -106,7 +106,7 @@ class SchedulerAdapters:
         self._mixed.clear()
 
 
-def _joined(answers: dict[tuple[int, int], bytes]) -> bytes:
+def _combined_digest(answers: dict[tuple[int, int], bytes]) -> bytes:
     """Combines the workers' LoRA digests into one.
 
     With expert parallelism, each worker may report a different digest.

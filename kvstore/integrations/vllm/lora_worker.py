@@ -192,7 +192,7 @@ class WorkerAdapters:
         for ticket, request in list(self._unanswered.items()):
             question = (lora_name(request), request.lora_int_id, request.load_inplace)
             if question not in answers:
-                answers[question] = self._without_reading(request)
+                answers[question] = self._known_version(request)
                 if answers[question] is None and not has_read:
                     answers[question], has_read = self._read(request), True
             if (load := answers[question]) is not None:
@@ -212,7 +212,7 @@ class WorkerAdapters:
     def _resident(self, lora_id: int) -> Any:
         return None if self.manager is None else internals.resident_adapter(self.manager, lora_id)
 
-    def _without_reading(self, request: Any) -> Load | None:
+    def _known_version(self, request: Any) -> Load | None:
         """Returns the digest of the request's LoRA adapter if it is already known.
 
         Returns None if the adapter's files must be read first.
@@ -237,7 +237,7 @@ class WorkerAdapters:
     def check_load(self, ticket: int) -> None:
         """Raises KvstoreError if the request's LoRA adapter has changed since it was hashed."""
         if (request := self._answered.get(ticket)) is not None:
-            self._observe(lora_name(request), self._without_reading(request) or self._read(request))
+            self._observe(lora_name(request), self._known_version(request) or self._read(request))
         if ticket not in self._answered:
             raise KvstoreError("its LoRA adapter has changed since it arrived")
 

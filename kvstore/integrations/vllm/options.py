@@ -19,7 +19,7 @@ from kvstore.integrations.vllm.versions import read_run
 _log = logging.getLogger("vllm.kvstore")
 # This timeout is short because a request cannot be scheduled until its prefix lookup ends.
 _MATCH_TIMEOUT_S: Final = 0.1
-_OF_PRIVATE_NODE: Final = (
+_PRIVATE_NODE_OPTIONS: Final = (
     "dram",
     "ssd",
     "ssd_capacity",
@@ -49,11 +49,11 @@ _OWN: Final = (
     "draft",
     "fixed_weights",
     "run",
-    *_OF_PRIVATE_NODE,
+    *_PRIVATE_NODE_OPTIONS,
 )
 NAMES: Final = (*CONNECTION_NAMES, *_OWN)
-_OF_TIER: Final = ("model", "weights", "fixed_weights", "run", "locality")
-TIER_NAMES: Final = (*CONNECTION_NAMES, *_OF_TIER)
+_TIER_OPTIONS: Final = ("model", "weights", "fixed_weights", "run", "locality")
+TIER_NAMES: Final = (*CONNECTION_NAMES, *_TIER_OPTIONS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ class TierOptions:
 
 def read_tier_options(given: dict[str, Any]) -> TierOptions:
     """Parses the options of `KvstoreTier`. Raises InvalidArgument for a bad option."""
-    options = AdapterOptions(given, "KvstoreTier's entry in secondary_tiers", _OF_TIER)
+    options = AdapterOptions(given, "KvstoreTier's entry in secondary_tiers", _TIER_OPTIONS)
     if (locality := given.get("locality")) not in (None, "LOCAL", "REMOTE"):
         raise InvalidArgument(f'KvstoreTier\'s locality is {locality!r}; pass "LOCAL" or "REMOTE"')
     return TierOptions(
@@ -122,7 +122,7 @@ def read_options(vllm_config: Any) -> Options:
         connection=options.connection(match_timeout_s=_MATCH_TIMEOUT_S, private_node=bool(private)),
         private=private,
         node=_own_node(options.text("node")),
-        layerwise=options.flag("layerwise") and _can_move_layers(vllm_config),
+        layerwise=options.flag("layerwise") and _check_layerwise(vllm_config),
         handover_s=options.seconds("handover_s", 5.0, zero=True),
         sync=_loads_in_step(vllm_config, options.text("load", "async")),
         model=options.text("model"),
@@ -168,7 +168,7 @@ def _own_node(node: str) -> str:
     return node
 
 
-def _can_move_layers(vllm_config: Any) -> bool:
+def _check_layerwise(vllm_config: Any) -> bool:
     if vllm_config.speculative_config is not None:
         raise InvalidArgument('"layerwise" does not work with speculative decoding; leave it out')
     # Microbatching computes a layer in parts, so a layer-wise save would store incomplete KV.
@@ -179,7 +179,7 @@ def _can_move_layers(vllm_config: Any) -> bool:
 
 def _private_node(vllm_config: Any, given: dict[str, Any], address: str) -> StoreOptions | None:
     if address:
-        if unused := [name for name in _OF_PRIVATE_NODE if name in given]:
+        if unused := [name for name in _PRIVATE_NODE_OPTIONS if name in given]:
             source = '"address"' if "address" in given else "KVSTORE_ADDRESS"
             raise InvalidArgument(
                 f'"{unused[0]}" is an option of the engine\'s private node, but {source} names '
@@ -198,7 +198,7 @@ def _private_node(vllm_config: Any, given: dict[str, Any], address: str) -> Stor
     if given.get("transport", "shm") not in ("auto", "shm"):
         raise InvalidArgument('a private node is reached by shared memory; leave out "transport"')
     memory: dict[str, Any] = {"dram": PRIVATE_BYTES_MIN, "policy": NODE_POLICY}
-    memory |= {name: given[name] for name in _OF_PRIVATE_NODE if name in given}
+    memory |= {name: given[name] for name in _PRIVATE_NODE_OPTIONS if name in given}
     options = StoreOptions(**memory)
     # Each data-parallel replica runs its own private node, which needs its own SSD folder.
     if rank := vllm_config.parallel_config.data_parallel_index:

@@ -16,7 +16,7 @@ from kvstore.notices import follow_notices
 from kvstore.paged.cache import describe_pages, layer_views
 
 # Startup waits at most this long for memory pinning, which then continues in the background.
-_START_S: Final = 30.0
+_STARTUP_WAIT_S: Final = 30.0
 _POLL_S: Final = 0.02
 
 
@@ -34,7 +34,7 @@ def pin_at_start(
     probe = connection.probe()
     pages.prepare(probe._native)
     follow_notices()
-    deadline = time.monotonic() + _START_S
+    deadline = time.monotonic() + _STARTUP_WAIT_S
     while _core.is_pinning() and time.monotonic() < deadline:
         time.sleep(_POLL_S)
     return probe

@@ -24,7 +24,7 @@ _TIMES: Final = {
     "load_seconds": "Time from the start of a request's load to its end, on each rank.",
     "save_seconds": "Time from the start of a request's save in one step to its end, on each rank.",
 }
-_OF_PINS: Final = {
+_PINNING_GAUGES: Final = {
     "mapped_bytes": "The full size of the pools on its host that a rank's GPU uses.",
     "pinned_bytes": "The part of these pools that the rank has pinned; the CPU copies the rest.",
     "pin_gpu_bytes": "The GPU memory that the rank's pins have taken.",
@@ -105,7 +105,7 @@ class Metrics(KVConnectorPromMetrics):
                 labelnames=[*self._labelnames, "rank"],
                 multiprocess_mode="mostrecent",
             )
-            for name, meaning in _OF_PINS.items()
+            for name, meaning in _PINNING_GAUGES.items()
         ]
         # `_info_series` maps each engine to the info gauges and labels that it currently exports.
         self._info_series: dict[int, list[Any]] = {}

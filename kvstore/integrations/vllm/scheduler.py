@@ -43,7 +43,7 @@ from kvstore.keys import make_keys
 _log = init_logger("vllm.kvstore")
 _STALE_S: Final = 1.0  # If a lookup's result is older than this, the store is asked again.
 # While a decode engine waits for KV, it polls the store at an interval within this range.
-_AGAIN_S: Final = (0.002, 0.05)
+_HANDOVER_POLL_RANGE_S: Final = (0.002, 0.05)
 _NO_ADAPTER: Final = "its LoRA adapter has changed, or cannot be read"
 
 
@@ -150,7 +150,7 @@ class Scheduler:
         self._cache_outdated = False
         self._tracked: dict[str, _Tracked] = {}
         # `_prefetch` will check whether these requests have blocks to prefetch from SSD.
-        self._asked: dict[str, _Tracked] = {}
+        self._prefetch_candidates: dict[str, _Tracked] = {}
         self._prefetches = Prefetches(_log)
         # `_ended` lists finished requests with KV left to save: (request, block tables, end token).
         self._ended: list[tuple[_Tracked, Sequence[list[int]], int]] = []
@@ -166,7 +166,7 @@ class Scheduler:
         self._save_failed = False  # If true, the most recently finished save failed.
         self._stats: Counter[str] = Counter()
         # If true, the engine's current namespace has been published in its metrics.
-        self._introduced = False
+        self._identity_published = False
         self._warnings = Throttle()
 
     # ---- matching and loading
@@ -215,7 +215,7 @@ class Scheduler:
             of_all = self._link.splits.match_async([keys, *others], again=again)
             tracked.pending = hits.PendingHits(of_all, tails)
         if self._reads and not again:
-            self._asked[tracked.request.request_id] = tracked
+            self._prefetch_candidates[tracked.request.request_id] = tracked
         tracked.match = None
         tracked.asked_s, tracked.asked_at = time.monotonic(), tracked.request.num_preemptions
 
@@ -235,7 +235,9 @@ class Scheduler:
             return None if adapter.digest is None else 0, False
         # vLLM repeats this call after a preemption or a failed load. Tell the two cases apart.
         failed = tracked.loaded_at == request.num_preemptions
-        if not self._answered(tracked) or (awaits and self._waits(tracked, num_computed)):
+        if not self._answered(tracked) or (
+            awaits and self._should_await_handover(tracked, num_computed)
+        ):
             return None, False
         tracked.outdated = num_computed > 0 and self._distrusts_hits(tracked)
         tracked.outdated |= adapter is not None and adapter.read_only
@@ -276,7 +278,7 @@ class Scheduler:
         if num_computed or self._lookahead or tokens > limit or tracked.tails:
             tokens = match.longest(computed=num_computed, limit=limit, lookahead=self._lookahead)
         if not self.rules.is_plain:
-            shared = min(match.shared_tokens(), self._hit_most(request))
+            shared = min(match.shared_tokens(), self._max_hit_tokens(request))
             if shared > max(tokens, num_computed):
                 internals.mark_fork(request, shared)
         return tokens
@@ -324,13 +326,13 @@ class Scheduler:
 
     def _prefetch(self) -> None:
         """Starts promoting blocks from SSD for the requests that are still in vLLM's queue."""
-        asked, self._asked = self._asked, {}
+        asked, self._prefetch_candidates = self._prefetch_candidates, {}
         for name, tracked in asked.items():
             started = tracked.loaded_at >= 0 or tracked.state is _State.RUNNING
             if started or name not in self._tracked or tracked.keys is None:
                 continue
             if not self._collect(tracked):
-                self._asked[name] = tracked
+                self._prefetch_candidates[name] = tracked
             elif tracked.on_disk and tracked.match is not None:
                 assert self._link.store is not None
                 most = tracked.request.num_tokens - (not self.rules.is_plain)
@@ -359,9 +361,9 @@ class Scheduler:
         if tracked.keys:
             self._link.note_match(answered=blocks.answered)
 
-    def _waits(self, tracked: _Tracked, num_computed: int) -> bool:
+    def _should_await_handover(self, tracked: _Tracked, num_computed: int) -> bool:
         """Returns whether this decode engine should keep waiting for the prefill engine's KV."""
-        most = tracked.limits.load_end(num_computed, self._hit_most(tracked.request))
+        most = tracked.limits.load_end(num_computed, self._max_hit_tokens(tracked.request))
         most -= most % self.rules.step
         wanted = min(tracked.handover.awaited, most)
         found = self._prompt_hit(tracked)
@@ -386,7 +388,7 @@ class Scheduler:
         elif tracked.asked_s - tracked.arrived_s >= self._options.handover_s:
             why = f"{found} of {wanted} tokens are in the store after {waited_s:.1f} s"
         else:
-            least_s, most_s = _AGAIN_S
+            least_s, most_s = _HANDOVER_POLL_RANGE_S
             if now - tracked.asked_s >= min(least_s + waited_s / 4, most_s):
                 self._ask(tracked)
             return True
@@ -400,7 +402,7 @@ class Scheduler:
         if why and self._warnings.due("handover"):
             _log.warning("a prompt that another engine has computed is computed again: %s", why)
 
-    def _hit_most(self, request: Any) -> int:
+    def _max_hit_tokens(self, request: Any) -> int:
         """Returns the longest possible hit for the request's prompt, in tokens."""
         # `left` is the number of tokens at the end of the prompt that vLLM must compute itself.
         left = self._unit if self._lookahead else 1
@@ -414,7 +416,7 @@ class Scheduler:
         """Returns the length in tokens of the prompt's longest usable hit at the last lookup."""
         if tracked.match is None:
             return 0
-        most = self._hit_most(tracked.request)
+        most = self._max_hit_tokens(tracked.request)
         return tracked.match.longest(limit=most, lookahead=self._lookahead)
 
     def _namespace(self) -> str:
@@ -482,8 +484,8 @@ class Scheduler:
         tokens = max(0, tracked.saved - self._lookahead * self._unit)
         if self._has_state and tokens >= tracked.snapshot // self._unit * self._unit:
             tokens = tracked.snapshot
-        tokens = min(tokens, self._hit_most(request))
-        namespace, trouble = self._namespace(), self._trouble(tracked)
+        tokens = min(tokens, self._max_hit_tokens(request))
+        namespace, trouble = self._namespace(), self._handover_problem(tracked)
         return announcement(
             tracked.handover,
             tokens,
@@ -508,7 +510,7 @@ class Scheduler:
         unsaved = end > tracked.saved or (self._has_state and end > tracked.last_state)
         return end if unsaved and end >= request.num_prompt_tokens else 0
 
-    def _trouble(self, tracked: _Tracked) -> str:
+    def _handover_problem(self, tracked: _Tracked) -> str:
         """Returns the reason why this prompt's blocks may never reach the decode engine.
 
         Returns "" if no problem is known.
@@ -521,7 +523,7 @@ class Scheduler:
             return _NO_ADAPTER
         if tracked.keys is None and self.weights.named:
             return "its weights have changed during the request"
-        if tracked.match is not None and self._prompt_hit(tracked) >= self._hit_most(
+        if tracked.match is not None and self._prompt_hit(tracked) >= self._max_hit_tokens(
             tracked.request
         ):
             return ""  # The store already has the prompt's blocks, so no save is needed.
@@ -536,8 +538,8 @@ class Scheduler:
         """
         data: dict[str, Any] = dict(self._stats)
         self._stats.clear()
-        if not self._introduced and self._link.store is not None:
-            self._introduced = True
+        if not self._identity_published and self._link.store is not None:
+            self._identity_published = True
             data[IDENTITY] = self._link.identity() | {"namespace": self._namespace()}
             data[IDENTITY][OTHER_SPLITS] = " ".join(self._other_namespaces())
         return Stats(data=data) if data else None
@@ -591,7 +593,7 @@ class Scheduler:
         ended, self._ended = self._ended, []
         for tracked, tables, end in ended:
             if tracked.keys is not None and tracked.has_keys and not tracked.outdated:
-                self._plan_rest(plan, tracked, tables, end)
+                self._plan_final_save(plan, tracked, tables, end)
             # The workers release the adapter only in the next step, so this step's saves are safe.
             if tracked.adapter is not None:
                 self._adapters.end(tracked.adapter)
@@ -672,7 +674,7 @@ class Scheduler:
                 # Skip pages that this request has freed, since another request may reuse them.
                 own = pages[block : block + 1] == [page] or page in self._copied
                 own |= self._checkpoints.get(page) == (name, tokens - first)
-                if not (own and page and self._is_snapshot(tracked, tokens, keyed)):
+                if not (own and page and self._should_save_snapshot(tracked, tokens, keyed)):
                     continue
                 if tokens % unit:
                     tails[tokens].append(kvstore.Span(number, block, [page]))
@@ -723,7 +725,7 @@ class Scheduler:
                     spans += hits.spans_of(number, end, pages[end : end + 1])
         return spans
 
-    def _is_snapshot(self, tracked: _Tracked, tokens: int, keyed: int) -> bool:
+    def _should_save_snapshot(self, tracked: _Tracked, tokens: int, keyed: int) -> bool:
         """Returns whether the Mamba state at position `tokens` is worth saving for a later hit.
 
         `keyed` is the number of tokens that have block keys so far.
@@ -735,7 +737,7 @@ class Scheduler:
         # With speculative decoding, Mamba states from decode steps may include rejected tokens.
         return self._speculation is None or tokens < tracked.request.num_prompt_tokens
 
-    def _plan_rest(
+    def _plan_final_save(
         self, plan: Plan, tracked: _Tracked, tables: Sequence[list[int]], end: int
     ) -> None:
         """Schedules the last save of a finished request, up to token position `end`."""
@@ -827,7 +829,7 @@ class Scheduler:
     # ---- keys
 
     def _on_new_weights(self) -> None:
-        self._cache_outdated, self._introduced = True, False
+        self._cache_outdated, self._identity_published = True, False
         if self.events:
             self.events.on_new_weights()
         for tracked in (*self._tracked.values(), *(each[0] for each in self._ended)):

@@ -79,9 +79,9 @@ class Worker:
         self._failed_loads: set[str] = set()
         self._failed_pages: set[int] = set()
         # These requests save nothing in this step, because their KV may be wrong.
-        self._spoiled: set[str] = set()
-        # `_handled` is any exception from before the step, which must not cancel the step's saves.
-        self._handled: BaseException | None = None
+        self._requests_with_bad_kv: set[str] = set()
+        # An exception that was raised before the step must not cancel the step's saves.
+        self._exception_before_step: BaseException | None = None
         self._stats = Stats()
         self._warnings = Throttle()
         # The results of these saves have not been reported to the scheduler yet.
@@ -121,7 +121,7 @@ class Worker:
             self._store.begin_handovers()
         if plan.lora is not None:
             self.adapters.begin_step(plan.lora)
-        self._idle, self._handled = plan.idle, sys.exc_info()[1]
+        self._idle, self._exception_before_step = plan.idle, sys.exc_info()[1]
         self._queued.add(plan.prepared, computes=plan.computes)
         self.fence(plan.fresh)
 
@@ -178,13 +178,13 @@ class Worker:
                 self._stats.add("blocks_asked_for", blocks)
             # After any error, the load is reported as failed so that vLLM can recompute.
             except Exception as error:
-                self._give_up("load", move, error)
+                self._warn_start_failed("load", move, error)
                 self._cache.load(move.keys, [], tag=move.request)
                 self._failed_loads.add(move.request)
                 self._fail(set(move.pages()))
         self._loading = loads if by_layer else []
         waits = self._options.sync and loads and not by_layer
-        self._spoiled = self._wait_for(loads) if waits else set()
+        self._requests_with_bad_kv = self._wait_for(loads) if waits else set()
 
     def _loads_by_layer(self, loads: list[Move]) -> bool:
         """Returns whether the step's loads can run layer by layer."""
@@ -207,7 +207,7 @@ class Worker:
             self._failed_loads |= {move.request for move in loads}
             self._fail({page for move in loads for page in move.pages()})
         if loads:
-            self._spoiled = self._wait_for(loads)
+            self._requests_with_bad_kv = self._wait_for(loads)
 
     def _wait_for(self, loads: list[Move]) -> set[str]:
         """Waits for synchronous loads, and returns the requests whose load failed on any rank.
@@ -249,16 +249,16 @@ class Worker:
         self._end_layer_loads()
         refused = set()
         # If the forward pass raised an exception, its KV may be incomplete and must not be saved.
-        if sys.exc_info()[1] is not self._handled:
-            self._spoiled |= {move.request for move in saves.values()}
+        if sys.exc_info()[1] is not self._exception_before_step:
+            self._requests_with_bad_kv |= {move.request for move in saves.values()}
         else:
             refused = self.adapters.refused(saves)
-            self._spoiled |= refused
+            self._requests_with_bad_kv |= refused
         begun, self._saving = self._saving or {}, None
         self._unreported |= saves.keys() - begun.keys()
         for number, move in saves.items():
             assert self._cache is not None
-            if move.request in self._spoiled and number not in begun:
+            if move.request in self._requests_with_bad_kv and number not in begun:
                 self._end_save(number, stored=None if move.request in refused else False)
                 continue
             try:
@@ -267,10 +267,12 @@ class Worker:
                 elif (failure := begun[number]) is not None:
                     raise failure
                 else:
-                    blocks = self.layers.end_save(number, keep=move.request not in self._spoiled)
+                    blocks = self.layers.end_save(
+                        number, keep=move.request not in self._requests_with_bad_kv
+                    )
                 self._stats.add("blocks_to_save", blocks)
             except Exception as error:  # A failed save only causes a cache miss later.
-                self._give_up("save", move, error)
+                self._warn_start_failed("save", move, error)
                 # Some transfers may have started before the error, so wait for them.
                 self.fence(move.pages())
                 self._stats.add("saves_failed", self._end_save(number, stored=False))
@@ -282,7 +284,7 @@ class Worker:
             self._report.saves.append((number, stored))
         return unreported
 
-    def _give_up(self, verb: str, move: Move, error: Exception) -> None:
+    def _warn_start_failed(self, verb: str, move: Move, error: Exception) -> None:
         if self._warnings.due(verb):
             _log.warning("a %s for request %s could not begin: %r", verb, move.request, error)
 

@@ -107,9 +107,9 @@ class Chains:
     def __init__(self, name: str, block_tokens: int) -> None:
         self._name, self._block_tokens = name, block_tokens
         self._num_blocks = 0
-        # `_forks` holds the edges of a radix tree of all prompts.
+        # `_edges` holds the edges of a radix tree of all prompts.
         # An edge's key is (our id of the previous block, the trace file's id of the next block).
-        self._forks: dict[tuple[int, int], tuple[_Run, bytes]] = {}
+        self._edges: dict[tuple[int, int], tuple[_Run, bytes]] = {}
         # `_sessions` maps each chat to its history, as (first block id, full blocks, token count).
         self._sessions: dict[str | None, tuple[Sequence[int], Chain, int]] = {}
 
@@ -124,7 +124,7 @@ class Chains:
         if turn.adds and tokens and not (ids and ids[:1] == first_id):
             tokens += turn.input_length
         else:
-            chain = self._follow(-1 - turn.scope, np.asarray(ids, np.int64))
+            chain = self._insert(-1 - turn.scope, np.asarray(ids, np.int64))
             first_id, tokens = ids[:1], turn.input_length
         num_blocks = -(-tokens // self._block_tokens)
         if num_blocks > CHAIN_BLOCKS_MAX:
@@ -138,7 +138,7 @@ class Chains:
             self._sessions[turn.session] = first_id, whole, tokens + (turn.output_length or 0)
         return tokens, chain
 
-    def _follow(self, parent: int, ids: npt.NDArray[np.int64]) -> Chain:
+    def _insert(self, parent: int, ids: npt.NDArray[np.int64]) -> Chain:
         """Inserts a prompt into a radix tree, and returns the prompt's new block ids.
 
         Prompts that must not share blocks go into separate trees. `parent` is a negative number
@@ -147,9 +147,9 @@ class Chains:
         run, depth, packed, width = None, 0, ids.tobytes(), ids.itemsize
         while depth < len(ids):
             fork = parent, ids.item(depth)
-            if fork not in self._forks:
-                self._forks[fork] = self._append(run, depth, len(ids)), packed[depth * width :]
-            run, known = self._forks[fork]
+            if fork not in self._edges:
+                self._edges[fork] = self._append(run, depth, len(ids)), packed[depth * width :]
+            run, known = self._edges[fork]
             shared = min(len(known) // width, len(ids) - depth)
             if not packed.startswith(known[: shared * width], depth * width):
                 equal = np.frombuffer(known, np.int64, shared) == ids[depth : depth + shared]

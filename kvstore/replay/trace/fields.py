@@ -16,7 +16,7 @@ from kvstore.replay.trace.rows import Cell, Row
 NUMBER_MAX: Final = 1 << 53
 TIME_MAX: Final = 1 << 63
 _NUMBER: Final = re.compile(r"\s*[+-]?\d{1,40}(?:\.(\d{1,40}))?(?:[eE]([+-]?\d\d?))?\s*")
-_NO_PROMPT: Final = re.compile(r"[\d\s.,:/+\-TZEeAPM]{,40}")
+_SAFE_TO_QUOTE: Final = re.compile(r"[\d\s.,:/+\-TZEeAPM]{,40}")
 
 
 class BadRow(Exception):
@@ -127,5 +127,5 @@ def _number(value: Any) -> Any:
 def _shown(value: Any) -> str:
     """Formats a value for an error message, hiding any text that could be part of a prompt."""
     if isinstance(value, str):
-        return show(str(value)) if _NO_PROMPT.fullmatch(value) else "text"
+        return show(str(value)) if _SAFE_TO_QUOTE.fullmatch(value) else "text"
     return f"a {type(value).__name__}" if isinstance(value, list | dict) else show(value)

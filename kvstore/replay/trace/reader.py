@@ -106,12 +106,12 @@ def _turns(
         raise InvalidArgument(f"{name}: {NO_PROMPT_FIELD}")
     if unread := forms.unread.warning():
         warn(unread)
-    _settle_additions(turns, warn)
+    _detect_delta_rows(turns, warn)
     _check_answers(turns, warn)
     return turns
 
 
-def _settle_additions(turns: list[Turn], warn: Callable[[str], None]) -> None:
+def _detect_delta_rows(turns: list[Turn], warn: Callable[[str], None]) -> None:
     """Guesses whether each row holds a whole chat so far, or only its newest turn.
 
     Rows that repeat the whole chat are recognised by their identical first block.

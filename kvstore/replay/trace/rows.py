@@ -28,7 +28,7 @@ NO_PREFIXES: Final = "none of its fields is known to tell which requests share a
 # Treat a byte order mark as whitespace, because joining files can leave one between two rows.
 _VISIBLE: Final = re.compile(r"[^\s\ufeff]")
 _DECIMAL_COMMA: Final = re.compile(r"\d+,\d+")
-_EITHER_WAY: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")
+_AMBIGUOUS_NUMBER: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")
 
 Row: TypeAlias = dict[str, Any]
 
@@ -203,7 +203,7 @@ def _names(cells: list[str]) -> list[str]:
 
 def _cell(text: str, separator: str) -> Cell:
     """Returns a CSV cell. In a semicolon-separated file, a number like 1,5 is converted to 1.5."""
-    if separator == ";" and _EITHER_WAY.fullmatch(text):
+    if separator == ";" and _AMBIGUOUS_NUMBER.fullmatch(text):
         raise csv.Error(f"{text} may be a fraction or thousands; save it with commas as separators")
     decimal = separator == ";" and _DECIMAL_COMMA.fullmatch(text)
     return Cell(text.replace(",", ".") if decimal else text)

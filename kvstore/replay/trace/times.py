@@ -39,8 +39,8 @@ def arrivals_ms(
     timed = [turn for turn in turns if turn.time is not None]
     if timed and rate is not None:
         raise InvalidArgument(f"{name} has times of its own; leave out --rate")
-    _settle_dates(name, timed)
-    scale_ms, words = _scale(name, timed, unit, warn) if timed else (0.0, "no times")
+    _resolve_date_order(name, timed)
+    scale_ms, words = _detect_time_unit(name, timed, unit, warn) if timed else (0.0, "no times")
     arrivals: list[int] = []
     sessions: dict[str | None, float] = {}
     begun = 0
@@ -76,7 +76,7 @@ def busy_s(times_ms: Iterable[int]) -> float:
     return sum(min(gap_ms, PAUSE_S_MAX * 1000) for gap_ms in gaps_ms) / 1000
 
 
-def _settle_dates(name: str, timed: Sequence[Turn]) -> None:
+def _resolve_date_order(name: str, timed: Sequence[Turn]) -> None:
     """Decides whether dates such as 01/02/2026 put the day or the month first.
 
     Raises InvalidArgument if the file's dates fit neither order, or remain ambiguous.
@@ -94,7 +94,7 @@ def _settle_dates(name: str, timed: Sequence[Turn]) -> None:
         turn.time = date
 
 
-def _scale(
+def _detect_time_unit(
     name: str, timed: Sequence[Turn], given: str | None, warn: Callable[[str], None]
 ) -> tuple[float, str]:
     """Detects the unit of the file's timestamps.
@@ -117,7 +117,7 @@ def _scale(
         if _UNIX_MS[0] <= least * scale_ms <= most * scale_ms < _UNIX_MS[1]:
             return scale_ms, f"Unix times in {unit}"
     unit = first.usual_unit
-    if misfit := _misfit(timed, numbers):
+    if misfit := _timestamp_error(timed, numbers):
         if not unit:
             raise InvalidArgument(f"{name}:{misfit}")
         warn(f"line {misfit}")
@@ -138,7 +138,7 @@ def _scale(
     return UNIT_MS[unit], f"times in {unit}"
 
 
-def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
+def _timestamp_error(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
     """Looks for a suspicious timestamp, and returns an error message or "".
 
     For example, 202601310800 is probably a date, and a 0 among Unix times is probably a mistake.

@@ -15,7 +15,7 @@ from kvstore.text import listed
 _NAMES_MAX: Final = 1000
 _LABEL_BYTES_MAX: Final = 200
 _LABEL_WORDS_MAX: Final = 4
-_NEUTRAL: Final = re.compile(
+_NON_PROMPT_FIELDS: Final = re.compile(
     # These request parameters affect only the response, not the prompt.
     r"max_(completion_|output_|new_)?tokens|min_tokens|temperature|top_[pk]|min_p|n|best_of|seed|"
     r"\w+_penalty|logit_bias|(top_)?logprobs|stop(_\w+)?|stream(_options)?|ignore_eos|echo|"
@@ -26,7 +26,7 @@ _NEUTRAL: Final = re.compile(
     r"ttft|tpot|(latency|duration|api_time|think_time)(_m?s)?|tool_use_count"
 )
 # These fields normally hold metadata. A long value might be prompt text, so it causes a warning.
-_LABELS: Final = re.compile(
+_METADATA_FIELDS: Final = re.compile(
     r"((request|custom|trace|span|user|chat|parent_chat|conversation|agent|tool_call)_)?id|"
     r"user|metadata|method|url|path|endpoint|level|object|(subagent_)?type|turn|source|models"
 )
@@ -51,9 +51,13 @@ class Unread:
     def note(self, fields: Mapping[str, Any], read: Collection[str]) -> None:
         """Remembers which fields of a row were ignored. `read` lists the fields that were used."""
         for name, value in fields.items():
-            if name in read or value in (None, "", [], {}) or _NEUTRAL.fullmatch(name[:100]):
+            if (
+                name in read
+                or value in (None, "", [], {})
+                or _NON_PROMPT_FIELDS.fullmatch(name[:100])
+            ):
                 continue
-            if _LABELS.fullmatch(name[:100]) and _is_short(nested(value)):
+            if _METADATA_FIELDS.fullmatch(name[:100]) and _is_short(nested(value)):
                 continue
             if len(self._names) < _NAMES_MAX and (name, value) != ("tool_choice", "auto"):
                 # An unusual field name may be text from a prompt, so the warning does not quote it.

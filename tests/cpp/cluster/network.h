@@ -75,7 +75,7 @@ class Network {
 class Connection {
  public:
   Connection(Network& network, size_t host, uint16_t version_max,
-             std::string record = std::string(wire::kRecordOfTools))
+             std::string record = std::string(wire::kAdminToolRecord))
       : network_(network), host_(host), version_max_(version_max), record_(std::move(record)) {}
 
   bool is_open() const { return listener_ != nullptr; }

@@ -181,7 +181,7 @@ class NodeProcess : public Process {
       const bool whole = open &&
                          source.ask(wire::Pull{next->order.keys, next->bytes_max}, &pulled,
                                     timing.copies.pull, &bytes) == Result::kDone &&
-                         Pulls::is_sound(*next, pulled, bytes.size());
+                         Pulls::is_valid_reply(*next, pulled, bytes.size());
       for (size_t i = 0; whole && i < pulled.blocks.size(); ++i)
         commit(*next, pulled.blocks[i], std::span(bytes).subspan(i * kLength, kLength));
       agent->pulls.end(std::move(*next),
