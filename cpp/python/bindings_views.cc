@@ -159,7 +159,7 @@ class Leases {
     if (batch->items.empty()) return py::list();
     if (hold_ == nullptr) {
       const bool view_granted = without_gil_if(store_->should_release_gil(0), [&] {
-        const std::lock_guard lock(view_mutex_);
+        const std::lock_guard lock(batch_mutex_);
         return lease_transport_.make_view(*batch);
       });
       const std::string transport = store_->transport_name();
@@ -209,8 +209,10 @@ class Leases {
   py::bytes ticket() {
     const Store::Call call(*store_);
     const auto batch = open_batch();
-    const Id ticket = without_gil_if(store_->should_release_gil(0),
-                                     [&] { return lease_transport_.ticket(*batch); });
+    const Id ticket = without_gil_if(store_->should_release_gil(0), [&] {
+      const std::lock_guard lock(batch_mutex_);
+      return lease_transport_.ticket(*batch);
+    });
     return {reinterpret_cast<const char*>(&ticket), sizeof ticket};
   }
 
@@ -254,7 +256,8 @@ class Leases {
   // The client counts how many cache hits later fail to load. These flags prevent it from counting
   // a block twice.
   std::vector<bool> awaited_;
-  std::mutex view_mutex_;  // view_mutex_ lets one thread at a time call make_view().
+  // make_view() and ticket() modify the batch without the GIL, so they hold batch_mutex_.
+  std::mutex batch_mutex_;
   std::shared_ptr<ViewHold> hold_;
   bool released_ = false;
   bool held_ = true;
