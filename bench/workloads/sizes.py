@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 from harness import Run, connect, repeating, resident_bytes, spec_of, talking, timed
 from native_build import compiled
+from nodes import until
 from pool import Pool
 
 import kvstore
@@ -155,5 +156,8 @@ def pauses(run: Run, blocks: int = 5_000_000) -> None:
             with repeating(get):
                 took_s = timed(event)
                 time.sleep(run.scaled(15, 2))
+                # The node frees cleared blocks in the background, which can take longer.
+                if name == "a clear":
+                    until(lambda: time.sleep(1) or filler.usage().ssd_blocks <= len(keys), 600)
             run.record("the longest get, ms", row, {name: 1e3 * max(times)})
         run.record("the longest get, ms", row, {"the clear itself": 1e3 * took_s})

@@ -15,6 +15,7 @@ uint64_t DiskRegion::usable_bytes(const Gaps& gaps, uint64_t block_bytes) {
 }
 
 uint64_t DiskRegion::retained_bytes() const {
+  if (live == 0) return 0;
   uint64_t bytes = 0;
   for (const DiskPlace& place : places)
     bytes += place.fate == DiskPlace::Fate::kRetained ? place.disk_bytes() : 0;
@@ -109,6 +110,7 @@ BlockRecord DiskRegion::record(const DiskPlace& place, bool with_parts) const {
 RegionTable DiskRegion::table(bool with_parts) const {
   RegionTable table;
   table.generation = written_generation;
+  if (live == 0) return table;
   for (uint32_t position = 0; position < places.size(); ++position) {
     const DiskPlace& place = places[position];
     if (place.live() && !loses(place) && is_written(place))

@@ -476,6 +476,7 @@ std::optional<Regions::Leaving> Regions::leaving(const Spaces& over_quota, Stamp
   Leaving leaving{number_, leaving_.front(), {}};
   const Region& region = regions_[leaving.region];
   if (region.forgotten_by > journaled_) return std::nullopt;
+  if (region.live == 0) return leaving;
   for (uint32_t position = 0; position < region.places.size(); ++position) {
     if (const Place& place = region.places[position]; region.loses(place))
       leaving.blocks.push_back({place.generation, leaving.region, position, number_});
@@ -489,7 +490,7 @@ bool Regions::is_leaving(DiskRef ref) const {
 }
 
 void Regions::make_ready(uint32_t number) {
-  const std::lock_guard lock(mutex_);
+  std::unique_lock lock(mutex_);
   Region& region = regions_[number];
   if (region.packed_for != 0) {
     // Compaction has failed, perhaps because the SSD write budget ran out. Make room by evicting
@@ -506,8 +507,12 @@ void Regions::make_ready(uint32_t number) {
   ++common_->catch_ups;
   if (region.live > 0) return;
   order_.withdraw(number);
-  free_with_pages(&region.places);
-  free_with_pages(&region.tails);
+  auto places = std::exchange(region.places, {});
+  auto tails = std::exchange(region.tails, {});
+  // Unlock first. After a large clear, one free() can spend 60 ms merging malloc's small chunks.
+  lock.unlock();
+  free_with_pages(&places);
+  free_with_pages(&tails);
 }
 
 // ---- maintenance and statistics -----------------------------------------------------------------

@@ -91,7 +91,10 @@ void Regions::delete_region_entries(uint32_t number) {
 // 3. make_ready() frees their space.
 void Regions::begin_leaving(uint32_t number) {
   Region& region = regions_[number];
-  for (Place& place : region.places) {
+  // The end of a large clear empties hundreds of regions at once. Scanning them all would stall
+  // reads for 50 ms (the `pauses` benchmark).
+  for (size_t i = 0; region.live > 0 && i < region.places.size(); ++i) {
+    Place& place = region.places[i];
     if (place.fate == Place::Fate::kVictim) place.fate = Place::Fate::kLeaving;
   }
   note_region(number);

@@ -161,9 +161,10 @@ void ReuseOrder::offer(uint32_t region, uint64_t reclaimable_bytes) {
 
 void ReuseOrder::withdraw(uint32_t region) {
   set_rank(region, false, 0);
-  const std::string* last = nullptr;
-  for (const DiskPlace& place : regions_[region].places) {
-    if (std::exchange(last, place.space) != place.space) with_victims_.erase({place.space, region});
+  for (auto at = with_victims_.begin(); at != with_victims_.end();) {
+    const std::string* const space = at->first;
+    with_victims_.erase({space, region});
+    at = with_victims_.upper_bound({space, UINT32_MAX});
   }
 }
 
