@@ -87,9 +87,8 @@ class Scenario {
     const auto policy =
         static_cast<PolicyKind>(scheduler_.chance(60) ? 0 : scheduler_.draw(std::size(kPolicies)));
     replicas_ = static_cast<uint8_t>(scheduler_.chance(60) ? 2 : 1 + scheduler_.draw(3));
-    cluster.limits.expiry = scheduler_.chance(50)
-                                    ? scheduler_.draw_time(6 * kSecond, 20 * kSecond)
-                                    : cluster.limits.expiry;
+    cluster.limits.expiry = scheduler_.chance(50) ? scheduler_.draw_time(6 * kSecond, 20 * kSecond)
+                                                  : cluster.limits.expiry;
     for (size_t i = 0; i < num_masters; ++i) {
       MasterHost& master = cluster.add_master(nics);
       if (mixed && scheduler_.chance(30)) master.version = std::max<uint16_t>(3, oldest);
