@@ -20,7 +20,7 @@ namespace {
 
 // Buffers smaller than this are copied into the socket, because that is faster than a zero-copy
 // send.
-constexpr uint64_t kZeroCopyBytesMin = uint64_t{64} << 10;
+constexpr uint64_t kSendfileBytesMin = uint64_t{64} << 10;
 constexpr uint64_t kAnswerPartsMax = wire::kBodyBytesMax / 8;
 
 // ---- get: lookup → read → release --------------------------------------------------------------
@@ -169,7 +169,7 @@ Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t 
   Reply reply = reply_with(message);
   // The kernel does not support zero-copy sends from reserved huge pages.
   reply.lent = confirms && context.trusted && !segment.has_reserved_pages() && !payload.empty() &&
-               bytes / payload.size() >= kZeroCopyBytesMin;
+               bytes / payload.size() >= kSendfileBytesMin;
   if (reply.lent) {
     reply.file = segment.data_fd();
     reply.mapped = segment.data();
