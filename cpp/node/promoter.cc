@@ -28,6 +28,7 @@ bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& rec
     }
   };
   for_each_piece(segment, slot.extents, 0, record.length, record.length, fill);
+  fence_copies();
   return checksum == crc32c_of_parts(record.parts, record.part_bytes, record.length);
 }
 

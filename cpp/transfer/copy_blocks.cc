@@ -145,6 +145,7 @@ class StagedCopy {
 };
 
 // Runs one copy task, and passes the checksums of the copied data to the `per_part` callback.
+// REQUIRES: it runs inside run_in_batches(), which fences the copies.
 template <Direction direction, class PerPart>
 void copy_unit(uint8_t* base, std::span<const Extent> extents, const BlockMemory& memory,
                uint64_t memory_offset, const Unit& unit, uint64_t part_bytes, PerPart&& per_part) {
@@ -209,6 +210,7 @@ void run_in_batches(Copier& copier, std::span<Unit> units, uint64_t bytes,
       std::max<uint64_t>(1, kBatchBytes * units.size() / std::max<uint64_t>(1, bytes));
   copier.run((units.size() + step - 1) / step, bytes < kParallelBytesMin, [&](size_t number) {
     work(units.subspan(number * step, std::min(step, units.size() - number * step)));
+    fence_copies();
   });
 }
 

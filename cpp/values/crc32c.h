@@ -23,9 +23,14 @@ std::array<uint32_t, 3> crc32c_of_three(const std::array<const uint8_t*, 3>& pie
 uint32_t crc32c_of_parts(std::span<const uint32_t> parts, uint64_t part_bytes, uint64_t bytes);
 
 // Copies the bytes and extends `crc` over them in one pass, at any alignment. Depending on
-// copy_loop(), large copies use non-temporal stores, which are fenced before the call returns.
-// REQUIRES: the ranges do not overlap.
+// copy_loop(), large copies use non-temporal stores.
+// REQUIRES: the ranges do not overlap, and this thread calls fence_copies() before anyone else uses
+// the target.
 uint32_t copy_crc32c(uint32_t crc, void* target, const void* source, size_t bytes);
+
+// Makes this thread's copies visible to other threads and devices. Call it once for a batch, because
+// a fence after every 4 KiB costs a quarter of the copy speed.
+void fence_copies();
 
 // Returns the name of the selected implementation: "sse4.2", "armv8" or "portable".
 const char* crc32c_path();
