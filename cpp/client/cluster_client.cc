@@ -221,7 +221,8 @@ UsageReport ClusterClient::usage() {
     for (const auto& [name, count] : here.counts) {
       auto known = std::ranges::find(sum.counts, name, &std::pair<std::string, uint64_t>::first);
       if (known == sum.counts.end()) known = sum.counts.emplace(known, name, 0);
-      known->second = name == "version" ? std::max(known->second, count) : known->second + count;
+      const bool is_maximum = name == "version" || name == "largest_free_bytes";
+      known->second = is_maximum ? std::max(known->second, count) : known->second + count;
     }
   });
   return sum;

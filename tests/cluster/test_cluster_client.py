@@ -87,6 +87,11 @@ def bytes_of(number: int, blocks: int) -> np.ndarray:
     return np.random.default_rng(number).integers(0, 256, (blocks, 4096), np.uint8)
 
 
+def test_the_largest_free_space_of_a_cluster_lies_on_one_node(shared: Running) -> None:
+    usage = shared.store().usage()
+    assert 0 < usage.largest_free_bytes <= 16 * MIB < usage.free_bytes
+
+
 def test_blocks_are_spread_and_everybody_finds_them_at_once(shared: Running) -> None:
     writer, reader = shared.store(), shared.store()
     assert writer.transport == "cluster"
