@@ -230,8 +230,8 @@ bool Fabric::start(std::string* error) {
   ContextReport report{kMemoryKinds, 0, 0, 0, {}};
   // GPUDirect requires UCX_PROTO_ENABLE. Without it, UCX completes small reads with a CPU copy,
   // which cannot write to GPU memory.
-  const std::string choice = ucx_settings("_PROTO_ENABLE");
-  const bool chooses_well = release_ >= kRdmaRelease && (choice.empty() || choice.ends_with("y"));
+  const bool chooses_well =
+      release_ >= kRdmaRelease && is_on_or_unset(ucx_settings("_PROTO_ENABLE"));
   knows_gpus_ = chooses_well && library_.ask_context(context_, &report) == kUcxDone &&
                 (report.memory_kinds & kCuda) != 0;
   library_.free_address(server_, address);

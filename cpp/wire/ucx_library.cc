@@ -2,6 +2,7 @@
 
 #include <dlfcn.h>
 #include <link.h>
+#include <strings.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -156,6 +157,12 @@ std::string ucx_settings(const std::string& ending) {
       settings += (settings.empty() ? "" : " ") + std::string(text);
   }
   return settings;
+}
+
+bool is_on_or_unset(const std::string& setting) {
+  const std::string value = setting.substr(setting.rfind('=') + 1);
+  const auto is_value = [&](const char* word) { return strcasecmp(value.c_str(), word) == 0; };
+  return setting.empty() || std::ranges::any_of(std::array{"y", "yes", "on", "1"}, is_value);
 }
 
 bool same_ucx_settings(const std::string& one, const std::string& other) {

@@ -156,6 +156,8 @@ std::string lanes_in(const std::string& printed, bool* reading);
 std::string ucx_settings(const std::string& ending = "");
 // Returns whether two results of ucx_settings() list the same settings, in any order.
 bool same_ucx_settings(const std::string& one, const std::string& other);
+// Returns whether a result of ucx_settings() is empty or ends in one of UCX's spellings of "yes".
+bool is_on_or_unset(const std::string& setting);
 // The UCX_*_ERROR_HANDLING environment variables must be the same on the client and the node.
 // Otherwise UCX may abort the process that receives the first message.
 inline constexpr const char* kUcxMustAgree = "_ERROR_HANDLING";

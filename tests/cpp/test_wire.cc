@@ -300,6 +300,14 @@ TEST_CASE("a lane for a GPU's memory is no card that reads the host's") {
   CHECK(reading);
 }
 
+TEST_CASE("a UCX switch is on in each of UCX's spellings") {
+  CHECK(is_on_or_unset(""));
+  for (const std::string value : {"y", "Y", "yes", "YES", "on", "1"})
+    CHECK(is_on_or_unset("UCX_PROTO_ENABLE=" + value));
+  for (const std::string value : {"n", "no", "off", "0"})
+    CHECK_FALSE(is_on_or_unset("UCX_PROTO_ENABLE=" + value));
+}
+
 TEST_CASE("hmac_sha256 gives published answers") {
   const auto hex = [](const Sha256Digest& digest) {
     std::string text;
