@@ -262,19 +262,27 @@ void MemberRecords::coarsen(const std::map<uint64_t, size_t>& members) {
   const auto space_of = [](const Deferral& of) {
     return Space(of.missed.digest, of.missed.unpins);
   };
-  std::map<std::string, size_t> by_tenant;
-  std::map<std::string, std::map<Space, size_t>> by_space;
+  struct Weights {
+    std::map<std::string, size_t> by_tenant;
+    std::map<std::string, std::map<Space, size_t>> by_space;
+  };
+  std::map<uint64_t, Weights> weights;
   for (const auto& [name, deferral] : deferrals_) {
-    if (!overlap(deferral.members, {&members.begin()->first, 1})) continue;
-    by_tenant[deferral.tenant] += weight_of(deferral.missed);
-    by_space[deferral.tenant][space_of(deferral)] += weight_of(deferral.missed);
+    const Space space = space_of(deferral);
+    for (const uint64_t epoch : deferral.members) {
+      if (!members.contains(epoch)) continue;
+      weights[epoch].by_tenant[deferral.tenant] += weight_of(deferral.missed);
+      weights[epoch].by_space[deferral.tenant][space] += weight_of(deferral.missed);
+    }
   }
-  // Find the tenant that removed the most keys, and pick its namespace with the most removals.
-  const Space space = heaviest_in(by_space[heaviest_in(by_tenant)]);
-  for (const auto& [epoch, keys] : members)
+  std::map<uint64_t, Space> dropped;
+  for (auto& [epoch, own] : weights) {
+    // Find the tenant that removed the most keys, and pick its namespace with the most removals.
+    const Space& space = dropped[epoch] = heaviest_in(own.by_space[heaviest_in(own.by_tenant)]);
     put(Deferral{{random_id().low, space.first, space.second, true, {}}, {epoch}, ""});
+  }
   drop_members([&](const Deferral& each, uint64_t member) {
-    return members.contains(member) && !each.missed.all && space_of(each) == space;
+    return dropped.contains(member) && !each.missed.all && space_of(each) == dropped.at(member);
   });
 }
 

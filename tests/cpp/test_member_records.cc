@@ -65,6 +65,21 @@ TEST_CASE("an overflow costs only the member that has missed the most one namesp
   CHECK(std::ranges::count(member_records.missed_by(2), false, &wire::Missed::all) == 2);
 }
 
+TEST_CASE("members that overflow together each lose only their own heaviest namespace") {
+  const std::string third(kKeyBytes, 'x');
+  MemberRecords member_records;
+  for (const uint64_t epoch : {1, 2}) {
+    member_records.activate(record_of(epoch));
+    member_records.forget(epoch);
+  }
+  defer(member_records, kOurs, MemberRecords::kExpiredMemberKeysMax * 3 / 4, {1});
+  defer(member_records, kTheirs, MemberRecords::kExpiredMemberKeysMax * 3 / 4, {2});
+  defer(member_records, third, MemberRecords::kExpiredMemberKeysMax / 2, {1, 2});
+  CHECK(member_records.to_defer_for(kOurs) == std::vector<uint64_t>{2});
+  CHECK(member_records.to_defer_for(kTheirs) == std::vector<uint64_t>{1});
+  CHECK(member_records.to_defer_for(third).size() == 2);
+}
+
 TEST_CASE("a tenant's many namespaces are dropped before another's, and in the end everything is") {
   MemberRecords::Stored stored;
   MemberRecords member_records;
