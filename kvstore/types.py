@@ -184,7 +184,8 @@ class NetworkPath:
 @dataclass(frozen=True, slots=True)
 class Usage:
     """Reports a node's memory use and event counters. The counters never decrease. A cluster
-    reports the sum over the nodes that are currently reachable.
+    reports the sum over the nodes that are currently reachable, but the maximum for `version` and
+    `largest_free_bytes`.
     """
 
     blocks: int  # `blocks` is the number of blocks that the client's namespace has in DRAM.

@@ -12,6 +12,7 @@
 #include <utility>
 
 #include "values/copy_loop.h"
+#include "values/crc32c.h"
 
 namespace kvstore {
 namespace {
@@ -33,14 +34,6 @@ void store16(uint8_t* to, const void* from) {
   }
 #endif
   std::memcpy(to, from, 16);
-}
-
-// Non-temporal stores are weakly ordered. Without a fence, another thread could see the block as
-// complete before its data is visible.
-void finish_stores() {
-#if defined(__x86_64__)
-  _mm_sfence();
-#endif
 }
 
 template <CopyKind kind, class Ours>
@@ -206,7 +199,7 @@ void gather(const PieceMatrix& matrix, uint8_t* ours) {
 void scatter(const PieceMatrix& matrix, const uint8_t* ours) {
   if (copy_loop() == CopyLoop::kCached) return copy_matrix<CopyKind::kScatter>(matrix, ours);
   copy_matrix<CopyKind::kScatterStreaming>(matrix, ours);
-  finish_stores();
+  fence_copies();
 }
 
 }  // namespace kvstore

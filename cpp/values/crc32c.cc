@@ -432,8 +432,9 @@ uint32_t crc32c_avx512(uint32_t crc, const void* data, size_t bytes) {
   return crc32c_lanes(crc, from + whole, bytes - whole);
 }
 
-// Copies and checksums a part of one cache line. Non-temporal stores do not wait for the rest of the
-// line to be read, which makes unaligned 4 KiB copies 10-25% faster.
+// Copies and checksums a part of one cache line. Whole 8-byte words use non-temporal stores, which
+// do not wait for the line to be read. A 4 KiB copy to offset 16 of a line gains 10-25%.
+// REQUIRES: the target range starts or ends on a cache-line boundary.
 KVSTORE_COPY_TARGET uint64_t stream_end(uint64_t sum, uint8_t* to, const uint8_t* from,
                                         size_t bytes) {
   if (bytes % 8 != 0) return copy_end(sum, to, from, bytes);

@@ -28,8 +28,8 @@ uint32_t crc32c_of_parts(std::span<const uint32_t> parts, uint64_t part_bytes, u
 // the target.
 uint32_t copy_crc32c(uint32_t crc, void* target, const void* source, size_t bytes);
 
-// Makes this thread's copies visible to other threads and devices. Call it once for a batch, because
-// a fence after every 4 KiB costs a quarter of the copy speed.
+// Makes this thread's non-temporal stores, which are weakly ordered, visible to other threads and
+// devices. Call it once per batch: a fence after every 4 KiB costs a quarter of the copy speed.
 void fence_copies();
 
 // Returns the name of the selected implementation: "sse4.2", "armv8" or "portable".

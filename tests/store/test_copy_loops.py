@@ -21,9 +21,10 @@ with kvstore.open(kvstore.BlockSpec("any", block_bytes=None), dram="32MiB") as s
             assert hit.verify() == [kvstore.Status.OK]
 
     for size in (1, 191, 2047, 2048, 4097, 65536, (3 << 20) + 5):
-        for shift in (0, 16, 33):
+        for shift, offset in ((0, 7), (16, 7), (33, 7), (0, 8)):
             source = random.integers(0, 256, size + shift, np.uint8)[shift:]
-            round_trip(f"{size} {shift}", source, np.zeros(size + 7, np.uint8)[7:])
+            target = np.zeros(size + offset, np.uint8)[offset:]
+            round_trip(f"{size} {shift} {offset}", source, target)
     memory = np.zeros((1 << 17) + 32, np.uint16)
     lines = memory[-memory.ctypes.data % 64 // 2 :][: 1 << 17].reshape(16, 64, 128)
     for axes in ((1, 0, 2), (0, 2, 1)):  # These are whole cache lines, and a transposition.
