@@ -135,7 +135,8 @@ OPTIONS = {
     "qwen3-next-mtp": {"dtype": "bfloat16"},
     "gpt-oss": {"dtype": "bfloat16"},
     "minimax-m2": {"dtype": "bfloat16"},
-    "qwen3-next": {"dtype": "bfloat16"},
+    # On CPUs with AVX-512 BF16, vLLM's default state is float32, which doubles the block size.
+    "qwen3-next": {"dtype": "bfloat16", "mamba_ssm_cache_dtype": "bfloat16"},
     # The CPU build's rotary kernel computes wrong numbers for MLA, with or without a connector.
     "deepseek3": {
         "compilation_config": {"custom_ops": ["none"]},
