@@ -4,7 +4,14 @@ from pool import Pool
 from vllm_engine import RELEASE
 
 # These tests need the KV cache kinds and the internals of vLLM 0.36 or later.
-collect_ignore = ["test_vllm_kinds.py", "test_vllm_fake_gpu.py"] * (RELEASE < 36)
+NEED_0_36 = ("test_vllm_kinds.py", "test_vllm_fake_gpu.py")
+
+
+def pytest_collection_modifyitems(config, items):
+    # `collect_ignore` would not apply to files that are named on the command line.
+    if RELEASE < 36:
+        config.hook.pytest_deselected(items=[item for item in items if item.path.name in NEED_0_36])
+        items[:] = [item for item in items if item.path.name not in NEED_0_36]
 
 
 def pytest_runtest_setup(item):
