@@ -66,9 +66,10 @@ def test_a_pool_and_its_manifest_cost_what_the_formula_says(tmp_path, policy):
 def test_a_full_ssd_costs_what_the_formula_says_through_restarts(tmp_path, checksums):
     """After the restart, other threads replace every restored block."""
     spec, folders = tiny_spec(checksums), [str(tmp_path / name) for name in "abcdef"]
-    chains, capacity = 200, 120 * MIB
+    # In a smaller tier, the fixed cost of the threads' malloc arenas would hide the cost per block.
+    chains, capacity = 830, 500 * MIB
     formula = sizing.ssd_bookkeeping_bytes(shape_of(spec), len(folders) * capacity)
-    buffers = len(folders) * 4 * MIB  # Each disk has up to four regions in memory.
+    buffers = len(folders) * 4 * 4 * MIB  # Each disk has up to four 4 MiB regions in memory.
     # This setting gives each thread its own malloc arena, as on a host with many CPUs.
     many_cpus = {"MALLOC_ARENA_MAX": "256"}
     with (
