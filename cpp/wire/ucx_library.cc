@@ -2,11 +2,11 @@
 
 #include <dlfcn.h>
 #include <link.h>
-#include <strings.h>
 #include <unistd.h>
 
 #include <algorithm>
 #include <array>
+#include <cctype>
 #include <cstdlib>
 #include <iterator>
 #include <set>
@@ -160,9 +160,10 @@ std::string ucx_settings(const std::string& ending) {
 }
 
 bool is_on_or_unset(const std::string& setting) {
-  const std::string value = setting.substr(setting.rfind('=') + 1);
-  const auto is_value = [&](const char* word) { return strcasecmp(value.c_str(), word) == 0; };
-  return setting.empty() || std::ranges::any_of(std::array{"y", "yes", "on", "1"}, is_value);
+  std::string value = setting.substr(setting.rfind('=') + 1);
+  for (char& letter : value)
+    letter = static_cast<char>(std::tolower(static_cast<unsigned char>(letter)));
+  return setting.empty() || value == "y" || value == "yes" || value == "on" || value == "1";
 }
 
 bool same_ucx_settings(const std::string& one, const std::string& other) {
