@@ -10,7 +10,7 @@ traces=$(realpath "${1:?name the folder with the traces}") ssd=$(realpath "${2:?
 # The run gets its own network namespace, so that it can choose Reno without changing the host.
 [ -n "${KVSTORE_BENCH_UNSHARED-}" ] || KVSTORE_BENCH_UNSHARED=1 exec unshare -rn bash "$0" "$@"
 cd "$(dirname "$0")/.." || exit
-python -c 'import sys; sys.path += ["tests/support", "bench"]
+python -c 'import sys; sys.path[:1] = ["bench", "tests/support"]  # Use the installed kvstore.
 from workloads.compare import set_up_network; set_up_network()' || exit
 python=python
 failed=()
