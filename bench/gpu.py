@@ -10,6 +10,12 @@ from pathlib import Path
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "gpu-rdma.md"
 MARK = "<!-- what follows is written by bench/gpu.py -->\n"
+# In a clone, `python -m kvstore` would import the source folder instead of the installed package.
+INSTALLED_KVSTORE = """
+import runpy, sys
+sys.path[:] = filter(None, sys.path)
+runpy.run_module("kvstore", run_name="__main__")
+"""
 
 
 def main() -> int:
@@ -18,7 +24,7 @@ def main() -> int:
     options, others = parser.parse_known_args()
     if not options.page.is_file():
         parser.error(f"--page names no file: {options.page}")
-    command = [sys.executable, "-m", "kvstore", "doctor", "--gpu", "--json", *others]
+    command = [sys.executable, "-c", INSTALLED_KVSTORE, "doctor", "--gpu", "--json", *others]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
     if done.returncode != 0:
         print(f"the doctor has failed, so {options.page} is as it was", file=sys.stderr)
