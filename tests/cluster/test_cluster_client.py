@@ -88,7 +88,9 @@ def bytes_of(number: int, blocks: int) -> np.ndarray:
 
 
 def test_the_largest_free_space_of_a_cluster_lies_on_one_node(shared: Running) -> None:
-    usage = shared.store().usage()
+    store = shared.store()
+    until(lambda: store.usage().capacity_bytes == len(shared.nodes) * 16 * MIB)
+    usage = store.usage()
     assert 0 < usage.largest_free_bytes <= 16 * MIB < usage.free_bytes
 
 

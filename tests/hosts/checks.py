@@ -169,7 +169,8 @@ def two_engines_fill_their_private_nodes_and_then_grow():
     # The guest is scaled down to 1 MiB for each GiB of a real host.
     capacity.PRIVATE_BYTES_MIN = 4 * MIB
     private_node._START_S = 3 * PATIENCE_S  # Starting two interpreters under emulation is slow.
-    root, killed = Path(tempfile.mkdtemp()), kernel_log()
+    root = Path(tempfile.mkdtemp())
+    take_oom_victims()
     for name in ("proc", "sys"):
         (root / name).symlink_to(f"/{name}")
     for number in range(8):
@@ -180,7 +181,7 @@ def two_engines_fill_their_private_nodes_and_then_grow():
         engine.start()
     for engine in engines:
         engine.join()
-    assert ([engine.exitcode for engine in engines], kernel_log()) == ([0, 0], killed)
+    assert ([engine.exitcode for engine in engines], take_oom_victims()) == ([0, 0], [])
 
 
 # ---- huge pages ----------------------------------------------------------------------------------
@@ -338,8 +339,10 @@ def page_tables_kib():
     return int(re.search(r"VmPTE:\s+(\d+)", Path("/proc/self/status").read_text())[1])
 
 
-def kernel_log():
-    return re.findall(".*Killed process.*", subprocess.check_output(["dmesg"], text=True))
+def take_oom_victims():
+    """Returns the pids that the OOM killer has killed since the last call, in order."""
+    log = subprocess.check_output(["dmesg", "--read-clear"], text=True)
+    return [int(pid) for pid in re.findall(r"Killed process (\d+)", log)]
 
 
 def maps_pool():
@@ -358,7 +361,7 @@ def _client(address, copies, pipe):
         time.sleep(0.1)
     pipe.send(page_tables_kib() - before)
     pipe.recv()
-    assert not maps_pool()
+    until(lambda: not maps_pool())
     assert not store.get([str(os.getpid())], [bytearray(MIB)]).ok
 
 
@@ -369,9 +372,8 @@ def _take(num_bytes):
         memory[at : at + MIB] = BLOCK
 
 
-def the_kernel_kills_the_node_and_its_clients_go_on():
-    limit = 700 * MIB
-    group = enter_cgroup({"memory.max": limit})
+def start_node_with_clients():
+    """Returns a node with a 512 MiB pool, four client processes, and a pipe to each client."""
     node, address = start_node("--dram=512MiB")
     with connect(address, transport="tcp") as watcher:
         until(lambda: watcher.usage().capacity_bytes == 512 * MIB)
@@ -386,10 +388,33 @@ def the_kernel_kills_the_node_and_its_clients_go_on():
     print(f"page tables in KiB: {of_ranks} with copies, {of_matcher} without; one mapping has 1024")
     assert max(of_ranks) < 1024 + 256
     assert of_matcher < 256
+    return node, clients, pipes
+
+
+def the_kernel_kills_the_node_before_its_clients():
+    limit = 700 * MIB
+    group = enter_cgroup({"memory.max": limit})
+    node, _, _pipes = start_node_with_clients()
+    Path("/proc/self/oom_score_adj").write_text("-1000")
+    take_oom_victims()
     (hog := FORK.Process(target=_take, args=[limit - used_bytes(group) + 256 * MIB])).start()
     hog.join(PATIENCE_S)
     assert (hog.exitcode, node.wait(PATIENCE_S)) == (0, -signal.SIGKILL)
-    assert [client.exitcode for client in clients] == [None] * 4, kernel_log()
+    # Only the first victim is certain. At a cgroup's limit, Linux 6.1 may kill again before that
+    # victim's memory is freed, even if all of that memory is private.
+    assert take_oom_victims()[0] == node.pid
+
+
+def clients_free_the_pool_of_a_killed_node_and_go_on():
+    group = enter_cgroup({"memory.max": 700 * MIB})
+    node, clients, pipes = start_node_with_clients()
+    # A stopped client keeps its mapping, so it is not enough for the others to unmap the pool.
+    os.kill(clients[0].pid, signal.SIGSTOP)
+    os.waitpid(clients[0].pid, os.WUNTRACED)
+    before = used_bytes(group)
+    node.kill()
+    until(lambda: used_bytes(group) < before - 512 * MIB)
+    os.kill(clients[0].pid, signal.SIGCONT)
     for client, pipe in zip(clients, pipes, strict=True):
         pipe.send("go on")
         client.join(PATIENCE_S)

@@ -18,7 +18,8 @@ OF_CGROUPS = [
     "a_pod_without_huge_pages_takes_ordinary_ones",
     "a_hidden_limit_of_no_huge_pages_is_found_by_trying",
     "a_cpuset_confines_the_pool",
-    "the_kernel_kills_the_node_and_its_clients_go_on",
+    "the_kernel_kills_the_node_before_its_clients",
+    "clients_free_the_pool_of_a_killed_node_and_go_on",
 ]
 OTHERS = [
     "a_node_that_cannot_populate_its_pool_ends_with_an_error",
