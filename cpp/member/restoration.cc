@@ -76,7 +76,7 @@ void Restoration::drop_stale_blocks(bool with_memory) {
     dropped += node_.warm_restart().drop();
     for (const Namespace* const space : blocks.namespaces.all()) {
       if (space->blocks.load() > 0 || space->ssd_bytes.load() > 0)
-        dropped += blocks.table.remove_all(*space);
+        dropped += blocks.table.discard_all(*space);
     }
   }
   node_.room_freed();

@@ -1,6 +1,5 @@
 #include "node/table.h"
 
-#include <deque>
 #include <unordered_set>
 
 #include "eviction/quotas.h"
@@ -357,12 +356,16 @@ bool BlockTable::remove(const BlockKey& key, const Namespace& space, bool* was_k
     *was_kept = demoted && demoted->record.kept;
   }
   if (clock_.timed()) tombstones_[stripe].add(name.fingerprint(), clock_.current());
+  return erase(stripe, id, name);
+}
+
+bool BlockTable::erase(const LockedStripe& stripe, uint32_t id, const BlockName& name) {
   const bool in_tier = tier_index_.erase(stripe, name);
   if (id != kNotHere) {
     drop(stripe, id, Reason::kRemoved);
   } else if (in_tier) {
-    log_.add(stripe, key, space, TierKind::kNone);
-    log_.add_eviction_record(stripe, key, space, Cause::kRemoved);
+    log_.add(stripe, name.key, name.space, TierKind::kNone);
+    log_.add_eviction_record(stripe, name.key, name.space, Cause::kRemoved);
     counters_.removals.fetch_add(1, std::memory_order_relaxed);
   }
   return id != kNotHere || in_tier;
@@ -370,7 +373,7 @@ bool BlockTable::remove(const BlockKey& key, const Namespace& space, bool* was_k
 
 // Scans the SSD, then DRAM, then the SSD again, so that a block moving between the tiers is not
 // missed.
-size_t BlockTable::remove_all(const Namespace& space) {
+std::deque<BlockKey> BlockTable::all_keys(const Namespace& space) const {
   std::deque<BlockKey> keys;
   const auto in_tier = [&](const LockedStripe&, const TierBlock& one) {
     keys.push_back(one.record.key);
@@ -382,9 +385,23 @@ size_t BlockTable::remove_all(const Namespace& space) {
     });
     tier_index_.scan(number, &space, in_tier);
   }
+  return keys;
+}
+
+size_t BlockTable::remove_all(const Namespace& space) {
   size_t removed = 0;
-  for (const BlockKey& key : keys) removed += remove(key, space) ? 1 : 0;
+  for (const BlockKey& key : all_keys(space)) removed += remove(key, space) ? 1 : 0;
   return removed;
+}
+
+size_t BlockTable::discard_all(const Namespace& space) {
+  size_t discarded = 0;
+  for (const BlockKey& key : all_keys(space)) {
+    const BlockName name = stripes_.name(key, space);
+    const auto [stripe, id] = stripes_.find(name);
+    discarded += erase(stripe, id, name) ? 1 : 0;
+  }
+  return discarded;
 }
 
 uint32_t BlockTable::clear(Namespace& space, uint32_t to) {

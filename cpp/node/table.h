@@ -18,6 +18,8 @@
 //   - Lookups never return a block that clear() has invalidated.
 #pragma once
 
+#include <deque>
+
 #include "eviction/eviction_order.h"
 #include "eviction/planned_order.h"
 #include "node/tier_index.h"
@@ -128,6 +130,9 @@ class BlockTable {
   bool remove(const BlockKey& key, const Namespace& space, bool* was_kept = nullptr);
   // Removes all blocks of the namespace without changing its version, and returns their number.
   size_t remove_all(const Namespace& space);
+  // Works like remove_all(), but leaves no tombstones, as if the node had restarted empty. Other
+  // nodes can then copy their replicas of these blocks back at once.
+  size_t discard_all(const Namespace& space);
   // Invalidates the namespace's blocks by raising its version to `to`, or by one if `to` is zero.
   // Returns the resulting version. A large namespace's memory is freed later, by sweep_cleared().
   uint32_t clear(Namespace& space, uint32_t to = 0);
@@ -182,6 +187,9 @@ class BlockTable {
   // Logs an access to a replicated block. Call this before updating the block's last-access time.
   void note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp);
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
+  // Drops a block from DRAM and SSD, and returns whether it was in either. `id` may be kNotHere.
+  bool erase(const LockedStripe& stripe, uint32_t id, const BlockName& name);
+  std::deque<BlockKey> all_keys(const Namespace& space) const;
   void sweep_stripe(uint32_t number, const Namespace* only);
   Cause cause_of(Reason reason, EvictionClass eviction_class) const;
   // Call become_busy() before adding a lease or pin, and become_idle() after removing one.

@@ -144,6 +144,22 @@ TEST_CASE("eviction is no reason to repair, but a use is") {
   CHECK(cluster.arrived == std::vector{0U});
 }
 
+TEST_CASE("a node that has begun empty accepts copies of the blocks that it dropped") {
+  SmallCluster cluster(2);
+  cluster.put_pairs(3);
+  NodeProcess& wiped = *cluster.nodes[0].process;
+  const wire::Missed everything{1, wire::Missed::kEverything, false, true, {}};
+  wiped.agent->restoration.on_missed({&everything, 1}, cluster.now());
+  wiped.on_change();
+  cluster.run(kSecond);
+  REQUIRE(cluster.replicas(0) == 1);
+  cluster.start(cluster.add_node());  // This node's loss makes the master scan for repairs.
+  cluster.run(kSecond);
+  cluster.nodes[2].process.reset();
+  cluster.run(10 * kSecond);
+  for (uint32_t block = 0; block < 3; ++block) CHECK(cluster.replicas(block) == 2);
+}
+
 TEST_CASE("a drain moves what is short elsewhere, and says when there is no destination") {
   SmallCluster cluster(2);
   cluster.put_pairs(5);
