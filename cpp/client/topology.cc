@@ -1,6 +1,7 @@
 #include "client/topology.h"
 
 #include <algorithm>
+#include <array>
 #include <cstdlib>
 #include <filesystem>
 #include <fstream>
