@@ -7,6 +7,8 @@
 #include <memory_resource>
 #include <optional>
 
+#include "values/crc32c.h"
+
 namespace kvstore {
 
 namespace {
@@ -195,6 +197,7 @@ void MemoryCursor::gather(uint8_t* ours, uint64_t bytes) { copy(ours, bytes, kvs
 
 void MemoryCursor::scatter(const uint8_t* ours, uint64_t bytes) {
   copy(ours, bytes, kvstore::scatter);
+  fence_copies();
 }
 
 void zero(const BlockMemory& memory) {

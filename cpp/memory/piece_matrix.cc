@@ -12,7 +12,6 @@
 #include <utility>
 
 #include "values/copy_loop.h"
-#include "values/crc32c.h"
 
 namespace kvstore {
 namespace {
@@ -199,7 +198,6 @@ void gather(const PieceMatrix& matrix, uint8_t* ours) {
 void scatter(const PieceMatrix& matrix, const uint8_t* ours) {
   if (copy_loop() == CopyLoop::kCached) return copy_matrix<CopyKind::kScatter>(matrix, ours);
   copy_matrix<CopyKind::kScatterStreaming>(matrix, ours);
-  fence_copies();
 }
 
 }  // namespace kvstore

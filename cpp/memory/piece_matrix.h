@@ -22,7 +22,8 @@ struct PieceMatrix {
 
 // gather() copies the matrix into the contiguous buffer `ours`, and scatter() does the reverse.
 // Transposed arrays with elements of 1, 2, 4 or 8 bytes take a SIMD fast path.
-// REQUIRES: `ours` holds matrix.bytes() bytes, and does not overlap the matrix.
+// REQUIRES: `ours` holds matrix.bytes() bytes, and does not overlap the matrix. After scatter(),
+// this thread calls fence_copies() before anyone else uses the matrix.
 void gather(const PieceMatrix& matrix, uint8_t* ours);
 void scatter(const PieceMatrix& matrix, const uint8_t* ours);
 
