@@ -73,6 +73,7 @@ std::optional<Pulls::Pull> Pulls::next(Nanos now) {
     pull.bytes_max = std::min(node_.replication().pull_bytes(), node_.segment().bytes() / 16);
     pull.room_bytes = pull.order.reason == wire::CopyReason::kHot ? hot_room_bytes() : UINT64_MAX;
     pull.asked_at = now;
+    pull.copy_epoch = node_.blocks().table.copy_epoch();
     pull.generation = generation_;
     pull.needs_retry = false;
     return pull;
@@ -128,10 +129,12 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
     return;
   }
   const bool hot = pull.order.reason == wire::CopyReason::kHot;
-  const Status status = replicas.commit(block, slot, hot, pull.asked_at);
+  const Status status = replicas.commit(block, slot, hot, pull.asked_at, pull.copy_epoch);
   // kMiss means that the copy was refused because of a recent remove request. Ask the master to
-  // retry later. A drain cannot wait, so it skips the block.
-  pull.needs_retry |= status == Status::kMiss && pull.order.reason != wire::CopyReason::kDrain;
+  // retry later. A drain cannot wait for a tombstone to expire, so it retries only cancelled copies.
+  const bool cancelled = pull.copy_epoch != node_.blocks().table.copy_epoch();
+  pull.needs_retry |=
+      status == Status::kMiss && (cancelled || pull.order.reason != wire::CopyReason::kDrain);
   if (status != Status::kOk) return;
   ++pull.done.copied;
   pull.done.arrived.push_back(block.key);

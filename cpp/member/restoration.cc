@@ -40,8 +40,10 @@ bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
 
 void Restoration::apply(const wire::Missed& missed, Nanos now) {
   Blocks& blocks = node_.blocks();
-  if (missed.digest.size() != kKeyBytes)
-    return drop_stale_blocks(missed.digest != wire::Missed::kDisks);
+  const bool is_wipe = missed.digest.size() != kKeyBytes;
+  if (is_wipe || missed.all || blocks.namespaces.find(missed.digest) == nullptr)
+    blocks.table.cancel_copies();
+  if (is_wipe) return drop_stale_blocks(missed.digest != wire::Missed::kDisks);
   const Namespace* const space = blocks.namespaces.find(missed.digest);
   if (space == nullptr) return;
   const RoomChange change(node_);

@@ -155,8 +155,10 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
   const RoomChange change(*this);
   // A helper namespace uses its version number to count upserts (values/upsert_counter.h). If the
   // count jumps, this node may have missed an upsert, so it drops the objects that could be stale.
+  const bool jumps = to > space.version.load() + uint64_t{1};
+  if (jumps) blocks_.table.cancel_copies();
   const Namespace* const counted = blocks_.namespaces.find(upsert_counter_of(space.digest));
-  if (counted != nullptr && to > space.version.load() + uint64_t{1}) {
+  if (counted != nullptr && jumps) {
     warm_restart_.note_removal_of_all(*counted);
     if (blocks_.table.remove_all(*counted) > 0)
       add_notice("warning",

@@ -126,7 +126,8 @@ void Replicas::abort(SlotId slot) {
   num_reserved_.fetch_sub(1);
 }
 
-Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, Nanos asked_at) {
+Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, Nanos asked_at,
+                        uint64_t copy_epoch) {
   Namespace* const space = namespaces_.open(block.digest);
   const auto part_size = namespaces_.part_size(block.part_bytes);
   if (space == nullptr || !part_size) {
@@ -139,10 +140,11 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, N
   // `put_at` proves that a block was stored again after its removal. It is based on the time when
   // we asked for the copy, so network delay cannot make the block look newer.
   const uint64_t put_at = block.put_again > 0 ? BatchClock::at(asked_at, block.put_again) : 0;
-  const Status status = table_.commit(
-      {block.key, space, block.version, slot, block.length, stamp, block.parts, block.text,
-       *part_size, std::nullopt, block.replicas, BatchClock::at(asked_at), put_at, hot},
-      Origin::kCopy);
+  const Status status =
+      table_.commit({block.key, space, block.version, slot, block.length, stamp, block.parts,
+                     block.text, *part_size, std::nullopt, block.replicas, BatchClock::at(asked_at),
+                     put_at, hot, false, Exemption::kNone, copy_epoch},
+                    Origin::kCopy);
   num_reserved_.fetch_sub(1);
   if (status != Status::kOk || !block.kept || hot) return status;
   table_.keep(block.key, *space, true, true);

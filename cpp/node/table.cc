@@ -62,6 +62,7 @@ Status BlockTable::insert(Committing& block, Origin origin, EntryRef* leased) {
 Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Committing& block,
                          Origin origin) {
   if (block.version != name.space.version.load()) return Status::kStale;
+  if (origin == Origin::kCopy && block.copy_epoch != copy_epoch()) return Status::kMiss;
   if (clock_.timed() && origin != Origin::kPromotion &&
       !tombstones_[stripe].admit(name.fingerprint(), block.put_at, block.copied_at))
     return Status::kMiss;
@@ -402,6 +403,12 @@ size_t BlockTable::discard_all(const Namespace& space) {
     discarded += erase(stripe, id, name) ? 1 : 0;
   }
   return discarded;
+}
+
+void BlockTable::cancel_copies() {
+  copy_epoch_.fetch_add(1);
+  // Taking each lock waits for the commits that admit() has already accepted.
+  stripes_.for_each([](const LockedStripe&) {});
 }
 
 uint32_t BlockTable::clear(Namespace& space, uint32_t to) {

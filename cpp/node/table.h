@@ -61,6 +61,7 @@ struct Committing {
   // `reused` is true for a restored block that was used more than once before the node restarted.
   bool reused = false;
   Exemption exemption = Exemption::kNone;
+  uint64_t copy_epoch = 0;  // For a copy, this is BlockTable::copy_epoch() when it was requested.
 };
 
 // These counters only increase, and are read without a lock.
@@ -133,6 +134,10 @@ class BlockTable {
   // Works like remove_all(), but leaves no tombstones, as if the node had restarted empty. Other
   // nodes can then copy their replicas of these blocks back at once.
   size_t discard_all(const Namespace& space);
+  // Refuses the copies that are now on their way from other nodes, by starting a new copy epoch.
+  // Call this before applying a removal that cannot leave a tombstone for each of its keys.
+  void cancel_copies();
+  uint64_t copy_epoch() const { return copy_epoch_.load(); }
   // Invalidates the namespace's blocks by raising its version to `to`, or by one if `to` is zero.
   // Returns the resulting version. A large namespace's memory is freed later, by sweep_cleared().
   uint32_t clear(Namespace& space, uint32_t to = 0);
@@ -215,6 +220,7 @@ class BlockTable {
   // clear() frees a large namespace in the background. `sweeps_requested_` is the number of such
   // jobs requested, and `sweeps_finished_` is the number finished.
   std::atomic<uint64_t> sweeps_requested_{0}, sweeps_finished_{0};
+  std::atomic<uint64_t> copy_epoch_{0};
   BlockCounters counters_;
 };
 

@@ -7,6 +7,7 @@
 
 #include "client/put_placement.h"
 #include "cluster/cluster.h"
+#include "values/upsert_counter.h"
 
 namespace kvstore::sim {
 namespace {
@@ -158,6 +159,46 @@ TEST_CASE("a node that has begun empty accepts copies of the blocks that it drop
   cluster.nodes[2].process.reset();
   cluster.run(10 * kSecond);
   for (uint32_t block = 0; block < 3; ++block) CHECK(cluster.replicas(block) == 2);
+}
+
+TEST_CASE("a copy in flight does not outlive a missed removal that leaves no tombstone") {
+  SmallCluster cluster(2);
+  cluster.put(1, 0, 1);
+  const Nanos now = cluster.now();
+  std::vector<LentBlock> lent;
+  cluster.node(1).blocks().replicas.lend(key_of(0), now, &lent);
+  cluster.node(1).blocks().replicas.end_loan(lent.at(0));
+  const wire::CopiedBlock& block = lent[0].about;
+  auto& agent = *cluster.nodes[0].process->agent;
+  const auto begin_copy = [&] {
+    agent.pulls.add({{1, wire::CopyReason::kDrain, "", wire::Route::kDirect, 0, {block.key}}});
+    return agent.pulls.next(now).value();
+  };
+  const auto end_copy = [&](Pulls::Pull& pull) {
+    agent.pulls.commit(pull, block, agent.pulls.take_slot(pull, block, now).taken.value().slot,
+                       true, now);
+  };
+  const auto miss = [&](const wire::Missed& missed) {
+    agent.restoration.on_missed({&missed, 1}, now);
+  };
+
+  Pulls::Pull early = begin_copy();
+  SUBCASE("everything") { miss({1, wire::Missed::kEverything, false, true, {}}); }
+  SUBCASE("a whole namespace") {
+    cluster.put(0, 1, 1);
+    miss({1, block.digest, false, true, {}});
+  }
+  SUBCASE("a key of an unknown namespace") { miss({1, block.digest, false, false, {block.key}}); }
+  SUBCASE("upserts") {
+    Node& node = cluster.node(0);
+    node.clear(*node.blocks().namespaces.open(upsert_counter_of(block.digest)), 9);
+  }
+  end_copy(early);
+  REQUIRE(cluster.replicas(0) == 1);
+  CHECK(early.needs_retry);
+  Pulls::Pull late = begin_copy();
+  end_copy(late);
+  CHECK(cluster.replicas(0) == 2);
 }
 
 TEST_CASE("a drain moves what is short elsewhere, and says when there is no destination") {

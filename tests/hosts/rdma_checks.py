@@ -414,7 +414,8 @@ def sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma():
     keys, blocks = list(map(str, range(96))), np.ones((96, 1 << 18), np.uint8)
     options = {"transport": "tcp", "token": TOKEN, "timeout_s": 120}
     with kvstore.connect(MASTER, SPEC, replicas=2, **options) as store:
-        assert store.put(keys, blocks, chain=False).ok
+        # A put skips a node whose handshake is late, and leaves that replica to the nodes.
+        until(lambda: store.put(keys, blocks, chain=False).replicas == 2, 300)
     near.kill()
     near.join()
     before, near = packets(), started(_member, NEAR)
