@@ -140,13 +140,13 @@ def repeating(work: Callable[[], object]) -> Iterator[None]:
 
 @contextmanager
 def talking(
-    *command: object, log: TextIO | None = None, cwd: Path | None = None
+    *command: object, log: TextIO | None = None
 ) -> Iterator[tuple[int, Callable[..., str]]]:
     """Starts a program, and yields its pid and a function `ask`. `ask` writes its arguments, if
     any, to the program's stdin, and returns the next line of output.
     """
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
-    with subprocess.Popen(list(map(str, command)), cwd=cwd, text=True, **pipes) as child:
+    with subprocess.Popen(list(map(str, command)), text=True, **pipes) as child:
 
         def ask(*words: object) -> str:
             if words:

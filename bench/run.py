@@ -136,6 +136,7 @@ def package_of(against: str) -> Path:
 def work(pipe: Connection, name: str, words: list[str]) -> None:
     """Runs a workload in the worker process. Sends None after each turn, and the results last."""
     given = vars(parser_of(name).parse_args(words))
+    given |= {each: path.absolute() for each, path in given.items() if isinstance(path, Path)}
 
     def pass_turn() -> None:
         pipe.send(None)
@@ -143,6 +144,8 @@ def work(pipe: Connection, name: str, words: list[str]) -> None:
 
     pipe.recv()
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-") as folder:
+        # In a clone, `python -m kvstore` would start the source folder, not the measured package.
+        os.chdir(folder)
         run, function = (
             Run(Path(folder), given["rounds"], given["scale"], pass_turn),
             function_of(name),
@@ -153,6 +156,17 @@ def work(pipe: Connection, name: str, words: list[str]) -> None:
         os._exit(0)  # NIXL's libraries can crash as a process ends.
 
 
+def worker_environment(package: Path | None) -> dict[str, str]:
+    """Returns an environment with absolute paths, because a worker changes its directory."""
+    folders = [package, *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+    path = os.pathsep.join(str(Path(each).absolute()) for each in folders if each)
+    environment = os.environ | {"PYTHONPATH": path}
+    for name in ("KVSTORE_ENGINES", "KVSTORE_VLLM_PYTHON"):
+        if (value := environment.get(name)) and Path(value).exists():
+            environment[name] = str(Path(value).absolute())
+    return environment
+
+
 def measure(name: str, words: list[str], packages: list[Path | None]) -> list[tables.Tables]:
     """Runs the workload on each package, and returns the results. None means the installed one."""
     with ExitStack() as stack:
@@ -161,10 +175,9 @@ def measure(name: str, words: list[str], packages: list[Path | None]) -> list[ta
             ours, theirs = multiprocessing.Pipe()
             command = NAMESPACES.get(WORKLOADS[name], "").split()
             command += [sys.executable, str(ROOT / "bench/run.py"), f"--work={theirs.fileno()}"]
-            path = [str(each) for each in (package, os.environ.get("PYTHONPATH")) if each]
             worker = subprocess.Popen(
                 [*command, name, *words],
-                env=os.environ | {"PYTHONPATH": os.pathsep.join(path)},
+                env=worker_environment(package),
                 pass_fds=[theirs.fileno()],
                 stdout=sys.stderr,
             )

@@ -2,7 +2,8 @@
 # Measures every table of docs/benchmarks.md in one run of about an hour:
 #   bash bench/write_page.sh TRACES SSD_FOLDER
 # KVSTORE_ENGINES names the folder of examples/setup_engines_cpu.sh, with SGLang and both releases of
-# Mooncake, and KVSTORE_VLLM_PYTHON names the newest vLLM's Python. fio and Redis must be installed.
+# Mooncake, and KVSTORE_VLLM_PYTHON names the newest vLLM's Python. fio and Redis must be installed,
+# and so must the Python packages redis, hiredis and matplotlib.
 # A workload that fails keeps its old tables; the script goes on, and names it at the end.
 set -u
 traces=$(realpath "${1:?name the folder with the traces}") ssd=$(realpath "${2:?name a folder on an SSD}")
@@ -12,6 +13,11 @@ traces=$(realpath "${1:?name the folder with the traces}") ssd=$(realpath "${2:?
 cd "$(dirname "$0")/.." || exit
 python -c 'import sys; sys.path[:1] = ["bench", "tests/support"]  # Use the installed kvstore.
 from workloads.compare import set_up_network; set_up_network()' || exit
+python -c 'import hiredis, matplotlib, redis' || exit
+# An engine's Python imports kvstore from this folder, which holds none of our dependencies.
+packages=$(mktemp -d) || exit
+trap 'rm -r "$packages"' EXIT
+ln -s "$(cd bench && python -c 'import kvstore; print(*kvstore.__path__)')" "$packages/kvstore" || exit
 python=python
 failed=()
 
@@ -26,7 +32,7 @@ measure_with() {  # measure_with PACKAGES WORKLOAD...: PACKAGES is a folder in K
 
 measure compare --plot docs/compare.svg
 measure_with mooncake mooncake_api
-python=$KVSTORE_ENGINES/vllm/bin/python measure_with sglang sglang_backend
+PYTHONPATH=$packages python=$KVSTORE_ENGINES/vllm/bin/python measure_with sglang sglang_backend
 measure vllm --rounds 9
 measure vllm_misses --rounds 15
 for workload in vllm_tier mooncake_upserts loads paged layers limits wire restart paths index turn \

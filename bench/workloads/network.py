@@ -71,7 +71,7 @@ def slow_node(run: Run) -> None:
     with Links(run.folder, 1) as links:
         flags = (f"--listen={MASTER}", "--grpc=", f"--token-file={run.folder / 'token'}")
         log = links.enter_context((run.folder / "master.log").open("w"))
-        master = talking(sys.executable, "-m", "kvstore", "master", *flags, log=log, cwd=run.folder)
+        master = talking(sys.executable, "-m", "kvstore", "master", *flags, log=log)
         _, said = links.enter_context(master)
         said()
         for number in range(4):

@@ -146,6 +146,14 @@ def test_a_package_that_fails_is_named(tmp_path):
     assert f"index failed with {tmp_path}" in done.stderr
 
 
+@pytest.mark.slow
+def test_servers_ignore_a_source_tree_in_the_working_folder(tmp_path, monkeypatch):
+    (tmp_path / "kvstore").mkdir()
+    (tmp_path / "kvstore/__init__.py").write_text("raise ImportError")
+    monkeypatch.chdir(tmp_path)
+    assert tables_of(command("run.py", "pooling_million", *TRIAL))
+
+
 @pytest.mark.long
 def test_the_benchmark_of_a_node_runs_and_names_every_target():
     tables = tables_of(command("wire.py", *TRIAL))
