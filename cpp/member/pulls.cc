@@ -131,7 +131,8 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   const bool hot = pull.order.reason == wire::CopyReason::kHot;
   const Status status = replicas.commit(block, slot, hot, pull.asked_at, pull.copy_epoch);
   // kMiss means that the copy was refused because of a recent remove request. Ask the master to
-  // retry later. A drain cannot wait for a tombstone to expire, so it retries only cancelled copies.
+  // retry later. A drain cannot wait for a tombstone to expire, so it retries only the copies that
+  // cancel_copies() has refused.
   const bool cancelled = pull.copy_epoch != node_.blocks().table.copy_epoch();
   pull.needs_retry |=
       status == Status::kMiss && (cancelled || pull.order.reason != wire::CopyReason::kDrain);

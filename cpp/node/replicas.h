@@ -53,7 +53,8 @@ class Replicas {
   // Allocates a slot for an incoming replica, and evicts other blocks if necessary.
   std::optional<Pool::Taken> reserve(const wire::CopiedBlock& block, Nanos now);
   // Makes an incoming replica visible to readers. `asked_at` is the time at which this node
-  // requested the copy, and `copy_epoch` was BlockTable::copy_epoch() then. Returns the same statuses as BlockTable::commit().
+  // requested the copy, and `copy_epoch` was BlockTable::copy_epoch() then. Returns the same
+  // statuses as BlockTable::commit().
   // REQUIRES: the request is no older than timing.copies.copy_ttl.
   Status commit(const wire::CopiedBlock& block, SlotId slot, bool hot, Nanos asked_at,
                 uint64_t copy_epoch);
