@@ -1,11 +1,12 @@
 """Tests UCX on real verbs, with Soft-RoCE between two emulated hosts that run rdma_checks.py.
 
 tests/transport/test_ucx_paths.py has the quick cases. KVSTORE_UCX_FOLDER points to conda-forge's
-UCX libraries, and the system UCX is Debian's.
+UCX libraries.
 """
 
 import os
 import socket
+import subprocess
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
@@ -41,7 +42,10 @@ def two_guests(folder, libraries):
 
 
 def test_debians_ucx_is_refused_for_a_nic(folder):
-    with two_guests(folder, "") as (first, _):
+    # The package is only unpacked. Once installed, it would replace the UCX of all other tests.
+    subprocess.run(["apt-get", "download", "-qq", "libucx0"], cwd=folder, check=True)
+    subprocess.run(["dpkg-deb", "-x", *folder.glob("libucx0*.deb"), folder / "ucx"], check=True)
+    with two_guests(folder, folder / "ucx/usr/lib/x86_64-linux-gnu") as (first, _):
         first.check("an_old_ucx_is_refused_with_advice")
 
 
