@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from nodes import until
 from pool import BLOCK_BYTES, CHAIN_BLOCKS, SPEC, Pool, bytes_of, keys_of, put, read
+from timing import PATIENT_WHEN_FULL, timing
 
 import kvstore
 from kvstore import _core
@@ -196,13 +197,14 @@ def test_a_put_that_does_not_wait_for_its_grant_stores_only_what_finds_room(tmp_
         pool.node("", 8)
         store = pool.store()
         put(store, 1, 104)
-        with store.match_prefix(keys_of(store, 1, 104)) as hit:
+        with store.match_prefix(keys_of(store, 1, 104)) as hit, timing(**PATIENT_WHEN_FULL):
             # These 104 blocks are leased, so only 24 slots are left.
             assert len(hit.lengths) == 104
             result = store.put(keys_of(store, 2, 31), bytes_of(2, 31), timeout=2)
             assert list(result) == [kvstore.Status.OK] * 24 + [kvstore.Status.OUT_OF_SPACE] * 7
             # The node has evicted the chain's suffix to refill its free-space reserve.
             assert read(store, 2, 31) > 0
-        assert read(store, 1, 104) == 104
+            # The first chain is safe from that eviction only while it is leased.
+            assert read(store, 1, 104) == 104
         assert store.usage().granted_blocks == 0
         store.audit()

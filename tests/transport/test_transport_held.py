@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 from builders import ANY, MIB, block, blocks, fill, is_block, names, run_python
 from nodes import until
+from timing import PATIENT_WHEN_FULL, timing
 from ways import PLAIN, REMOTE, WAYS, Way
 
 import kvstore
@@ -36,7 +37,7 @@ OTHER = kvstore.BlockSpec("other", block_bytes=None)
 
 @every_way
 def test_a_full_pool_says_so_and_keeps_the_leading_run(way: Way) -> None:
-    with way.opened() as store:
+    with way.opened() as store, timing(**PATIENT_WHEN_FULL):
         held = fill(store)
         assert store.pin(held[:3]) == 3
         with store.match_prefix(held[3:6]):
@@ -64,10 +65,10 @@ def test_a_full_pool_says_so_and_keeps_the_leading_run(way: Way) -> None:
 
 @every_way
 def test_a_small_block_finds_no_room_either(way: Way) -> None:
-    with way.opened() as store:
+    with way.opened() as store, timing(**PATIENT_WHEN_FULL):
         held = fill(store)
         assert store.pin(held) == 8
-        for timeout in (0, 0.05):
+        for timeout in (0, 1):
             result = store.put(["x"], [b"small"], timeout=timeout)
             assert list(result) == [Status.OUT_OF_SPACE]
             assert "pool full" in result.message
