@@ -86,6 +86,8 @@ class Disks {
   bool on() const;  // Returns whether at least one disk is online.
   // Returns how many times a disk has gone offline or come online.
   uint64_t switches() const { return common_->switches.load(); }
+  // Returns how many times a disk has gone offline.
+  uint64_t failures() const { return common_->failures.load(); }
   // Reads the blocks concurrently, and passes each result to `reader`.
   void read(std::span<const DiskFound> wanted, const TierReader& reader);
 

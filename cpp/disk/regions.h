@@ -113,7 +113,7 @@ struct DisksCommon {
   // `clock` converts last-access times to wall-clock time. It does not change after startup.
   StampClock clock;
   std::atomic<uint64_t> last_generation{0};
-  std::atomic<uint64_t> switches{0};
+  std::atomic<uint64_t> switches{0}, failures{0};
   std::atomic<uint64_t> catch_ups{0};
   std::mutex mutex;  // This mutex may be locked while a disk's mutex is held, but not the reverse.
   std::condition_variable work;

@@ -19,6 +19,7 @@ constexpr unsigned kFailedReadsMax = 4;
 void Regions::turn_off(const std::string& why, int error) {
   ++usage_.errors;
   if (!on_.exchange(false)) return;
+  ++common_->failures;
   ++common_->switches;
   log_messages_.push_back("ssd off: " + why);
   if (error != 0) log_messages_.back() += ": " + errno_text(error);

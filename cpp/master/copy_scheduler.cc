@@ -22,6 +22,10 @@ constexpr int kUsualReplicasMax = 3;
 // A drain fails after this many failed copies of the same block.
 constexpr uint8_t kDrainFailuresMax = 6;
 
+Nanos next_backoff(Nanos backoff) {
+  return std::clamp(2 * backoff, timing.master.rescan_min, timing.master.rescan_max);
+}
+
 void scan_soon(Member& member, bool repairs) {
   member.copies.scan_due = 0;
   member.copies.repair_due |= repairs;
@@ -72,15 +76,26 @@ void CopyScheduler::on_event(Member& member, Members::Event event) {
     on_loss(!copies.drain.is_whole || copies.drain.progress.stage != wire::DrainStage::kDone);
 }
 
-// When a node leaves or fails, this function schedules a scan for under-replicated blocks. The scan
-// repairs them if `repairs` is true, and otherwise only counts them. Counting is enough after a
-// complete drain, which has already made the copies.
-void CopyScheduler::on_loss(bool repairs) {
+// When a node leaves, fails or loses many blocks at once, this function schedules a scan for
+// under-replicated blocks. The scan repairs them if `repairs` is true, and otherwise only counts
+// them. Counting is enough after a complete drain, which has already made the copies.
+void CopyScheduler::on_loss(bool repairs, bool restarts_drains) {
   for (Away& away : away_) away.needs_repair |= repairs;
   for (const auto& [number, member] : members_.table()) {
-    if (member->drains() && repairs) drain_again(*member);
+    if (member->drains() && repairs && restarts_drains) drain_again(*member);
     if (!member->drains()) scan_soon(*member, repairs);
   }
+}
+
+// Starts a repair if a node has reported a new loss. A dying disk can fail and return every second,
+// so these repairs back off. At the longest backoff they leave drains alone, so that those can end.
+void CopyScheduler::note_losses(MemberCopies::Losses& losses, uint64_t reported, Nanos now) {
+  losses.reported = std::max(losses.reported, reported);
+  if (losses.repaired == losses.reported || now < losses.next_repair_at) return;
+  losses.repaired = losses.reported;
+  losses.backoff = next_backoff(losses.backoff);
+  losses.next_repair_at = now + losses.backoff;
+  on_loss(true, losses.backoff < timing.master.rescan_max);
 }
 
 // This runs when a node becomes able to receive copies, for example after it joins. It schedules
@@ -112,8 +127,9 @@ void CopyScheduler::note_restart(Member& member, const wire::Restart& restart, u
     const bool few = std::ranges::count_if(members_.table(), takes) < kUsualReplicasMax;
     const bool repairs =
         copies.repair_due || copies.scan.pass == Pass::kRepair ||
+        copies.losses.repaired < copies.losses.reported ||
         copies.queue.blocks.size() + copies.queue.failed.size() + member.orders.keys_out > 0;
-    away_.push_back({member.node.number, member.node.address, id,
+    away_.push_back({member.node.number, member.node.address, id, member.record.storage,
                      later(now, std::min(restart.away_for, timing.master.restart_max)),
                      few || repairs});
     return orders_.fail_all_to(member);
@@ -127,7 +143,13 @@ void CopyScheduler::note_restart(Member& member, const wire::Restart& restart, u
       std::exchange(copies.restoring, restart.restoring) && !restart.restoring;
   if (has_restored && !copies.resumes) on_destination(member);
   if (restart.restoring || !copies.resumes) return;
-  const auto needs_repair = [&](const Away& away) { return precedes(away) && away.needs_repair; };
+  // A disk that has died or been removed during the restart has taken its blocks with it.
+  const auto is_missing = [&](uint64_t disk) {
+    return std::ranges::count(member.record.storage, disk) == 0;
+  };
+  const auto needs_repair = [&](const Away& away) {
+    return precedes(away) && (away.needs_repair || std::ranges::any_of(away.storage, is_missing));
+  };
   end_restarts(precedes, !restart.has_kept || std::ranges::any_of(away_, needs_repair));
 }
 
@@ -192,8 +214,7 @@ wire::CopyInstructions CopyScheduler::exchange(Member& member, const wire::CopyD
   return instructions;
 }
 
-// Reads three things from a node's report: its drain state, its copy results and its block
-// accesses.
+// Reads a node's drain state, copy results, losses and block accesses from its report.
 void CopyScheduler::note_progress(Member& member, const wire::CopyDelta& delta, Nanos now) {
   MemberCopies& copies = member.copies;
   const bool was_destination = member.is_destination();
@@ -201,6 +222,7 @@ void CopyScheduler::note_progress(Member& member, const wire::CopyDelta& delta, 
   if (member.is_destination() && !was_destination && !copies.resumes) on_destination(member);
   copies.hot_room_bytes = delta.hot_room_bytes;
   for (const wire::OrderDone& done : delta.done) orders_.on_done(member, done);
+  note_losses(copies.losses, delta.losses, now);
   take_accesses(member, delta, now);
   if (delta.uses_lost && !member.drains()) {
     copies.scan_due = std::min(copies.scan_due, now + timing.master.rescan_max);
@@ -344,8 +366,7 @@ void CopyScheduler::recheck(std::span<const BlockKey> keys) {
 void CopyScheduler::order_queued(Member& source, Nanos now) {
   MemberCopies::Queue& queue = source.copies.queue;
   if (!queue.failed.empty() && queue.retry_at == kNever) {
-    queue.backoff =
-        std::clamp(2 * queue.backoff, timing.master.rescan_min, timing.master.rescan_max);
+    queue.backoff = next_backoff(queue.backoff);
     queue.retry_at = source.drains() ? now : now + queue.backoff;
   }
   if (queue.retry_at <= now) {

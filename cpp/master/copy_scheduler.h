@@ -70,6 +70,7 @@ class CopyScheduler {
     NodeNumber number = 0;
     std::string address;
     uint64_t id = 0;
+    std::vector<uint64_t> storage;  // These are the ids of the node's disks and of its kept pool.
     Nanos until = 0;
     // If set, the master scans the cluster for under-replicated blocks once this node is back.
     bool needs_repair = false;
@@ -95,7 +96,8 @@ class CopyScheduler {
     return locate(keys);
   }
   std::vector<Replicas> locate(std::span<const BlockKey> keys) const;
-  void on_loss(bool repairs);
+  void on_loss(bool repairs, bool restarts_drains = true);
+  void note_losses(MemberCopies::Losses& losses, uint64_t reported, Nanos now);
   void on_destination(Member& member);
   void end_restarts(const std::function<bool(const Away&)>& ends, bool repairs);
   void note_drain(Member& member, const wire::CopyDelta& delta);

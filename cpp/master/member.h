@@ -62,6 +62,11 @@ struct MemberCopies {
   // `resumes` is true while the node is coming back from a warm restart.
   bool resumes = false;
   uint64_t hot_room_bytes = 0;
+  struct Losses {
+    // These are the node's latest CopyDelta::losses, and the value that started the last repair.
+    uint64_t reported = 0, repaired = 0;
+    Nanos next_repair_at = 0, backoff = 0;
+  } losses;
   // This list tells the node which of its blocks were just used on other nodes. It is sent with the
   // master's next reply.
   std::vector<wire::UsedBlock> used_elsewhere;

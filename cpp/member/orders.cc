@@ -106,6 +106,7 @@ wire::CopyDelta Orders::delta(size_t master, Nanos now) {
   }
   if (leader_ != master) return delta;
   delta.dry_run = node_.replication().dry_run().number;
+  delta.losses = node_.blocks().change_log.losses();
   delta.hot = node_.replication().take_hot();
   delta.done = pulls_.take_done();
   scan_.add_next_batch(instructions_, now, &delta);

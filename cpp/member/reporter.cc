@@ -179,8 +179,9 @@ void Reporter::begin_round(Nanos now) {
   // blocks to the master.
   const bool restoring = node_.is_restoring(),
              was_restoring = std::exchange(was_restoring_, restoring);
-  const wire::Restart restart{0, was_restoring || restoring,
-                              node_.blocks().table.counters().restored_from_pool.load() > 0};
+  const bool has_kept = node_.blocks().table.counters().restored_from_pool.load() > 0 &&
+                        !node_.blocks().tier_index.has_unrestored_disk();
+  const wire::Restart restart{0, was_restoring || restoring, has_kept};
   const auto changes = node_.blocks().take_changes(index_, &sent.resyncs);
   was_restoring_ |= restart.restoring && sent.resyncs;
   if (now - counted_at_ > timing.member.heartbeat) count(now);

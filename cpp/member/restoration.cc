@@ -58,8 +58,7 @@ void Restoration::apply(const wire::Missed& missed, Nanos now) {
       if (block.kept) blocks.table.unkeep(block.key, *space);
     }
   } else if (missed.all) {
-    node_.warm_restart().note_removal_of_all(*space);
-    blocks.table.remove_all(*space);
+    node_.drop_stale_namespace(*space);
   }
   if (missed.all) {
     log_("warning", missed.unpins ? "pins ended" : "namespace dropped",
@@ -83,6 +82,7 @@ void Restoration::drop_stale_blocks(bool with_memory) {
   }
   node_.room_freed();
   if (dropped == 0) return;
+  blocks.change_log.note_loss();
   log_("warning", with_memory ? "node begins empty" : "ssd begins empty",
        {{"blocks", std::to_string(dropped)},
         {"why", "it may have missed removals that no master has kept"}});

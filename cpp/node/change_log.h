@@ -65,6 +65,12 @@ class ChangeLog {
     });
   }
 
+  // Records that the node has lost many blocks at once, for example with a disk. The master then
+  // repairs their replicas, which it does not do after an eviction.
+  // REQUIRES: the loss is already in the log, through add() or resync().
+  void note_loss() { losses_.fetch_add(1); }
+  uint64_t losses() const { return losses_.load(); }
+
   Watches& watches() { return watches_; }
 
   // Records the key of an evicted block that is now in neither DRAM nor SSD. Does nothing unless
@@ -94,6 +100,7 @@ class ChangeLog {
   const bool log_evictions_;
   Watches watches_;
   PerStripe<std::array<Log, kMastersMax>> logs_;
+  std::atomic<uint64_t> losses_{0};
   std::mutex mutex_;
   std::vector<BlockKey> evicted_;  // Guarded by mutex_.
 };

@@ -151,6 +151,14 @@ void Node::clear_namespace(const std::string& digest, uint32_t version) {
   clear(*space, version);
 }
 
+size_t Node::drop_stale_namespace(const Namespace& space) {
+  const bool has_kept_blocks = warm_restart_.pending();
+  warm_restart_.note_removal_of_all(space);
+  const size_t dropped = blocks_.table.remove_all(space);
+  if (dropped > 0 || has_kept_blocks) blocks_.change_log.note_loss();
+  return dropped;
+}
+
 uint32_t Node::clear(Namespace& space, uint32_t to) {
   const RoomChange change(*this);
   // A helper namespace uses its version number to count upserts (values/upsert_counter.h). If the
@@ -158,11 +166,9 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
   const bool jumps = to > space.version.load() + uint64_t{1};
   if (jumps) blocks_.table.cancel_copies();
   const Namespace* const counted = blocks_.namespaces.find(upsert_counter_of(space.digest));
-  if (counted != nullptr && jumps) {
-    warm_restart_.note_removal_of_all(*counted);
-    if (blocks_.table.remove_all(*counted) > 0)
-      add_notice("warning",
-                 "this node has missed upserts, so it has dropped the objects of their namespace");
+  if (counted != nullptr && jumps && drop_stale_namespace(*counted) > 0) {
+    add_notice("warning",
+               "this node has missed upserts, so it has dropped the objects of their namespace");
   }
   const uint32_t version = blocks_.table.clear(space, to);
   room_freed();

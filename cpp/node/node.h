@@ -35,6 +35,9 @@ class Node {
   void clear_namespace(const std::string& digest, uint32_t version);
   // Invalidates a namespace's blocks by raising its version to `to`.
   uint32_t clear(Namespace& space, uint32_t to);
+  // Removes all blocks of a namespace in which this node has missed changes, and has the master
+  // repair them. Returns their number, without those of a kept pool that is not yet served.
+  size_t drop_stale_namespace(const Namespace& space);
   // Opens a client session. `part_bytes` is the number of bytes that one checksum covers. Returns
   // null if the node has reached its limit on namespaces, or on different `part_bytes` values.
   std::shared_ptr<Session> open_session(const std::string& namespace_digest, uint64_t part_bytes);

@@ -170,7 +170,7 @@ void SsdTier::persist(const Namespace& space, Change change) {
 void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed) {
   thread_ =
       std::thread([this, &index, wake = std::move(wake_evictor), freed = std::move(room_freed)] {
-        for (uint64_t switches = disks_->switches();;) {
+        for (uint64_t switches = disks_->switches(), failures = 0;;) {
           disks_->wait_for_work(later(monotonic_now(), kMaintenanceInterval));
           if (stopping_.load()) return;
           wake();
@@ -185,7 +185,11 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
           } catch (const std::bad_alloc&) {
             continue;  // The next iteration retries, when memory may be available again.
           }
-          if (std::exchange(switches, disks_->switches()) != disks_->switches()) index.resync();
+          if (switches != disks_->switches() || failures != disks_->failures()) {
+            switches = disks_->switches();
+            const uint64_t failures_before = std::exchange(failures, disks_->failures());
+            index.resync(failures > failures_before);
+          }
           if (released) start_.store(Start::kServing);
           freed();
         }
@@ -203,6 +207,8 @@ void SsdTier::evict(TierIndex& index, const Regions::Leaving& leaving) {
 std::vector<Disks::Restoring> SsdTier::begin_restore(
     Blocks& blocks, const std::vector<std::optional<JournalTable>>& heads) {
   auto outcomes = disks_->begin_restore(heads, opener_of_namespaces(blocks));
+  if (std::ranges::any_of(outcomes, [](const auto& disk) { return !disk.journal; }))
+    blocks.tier_index.note_unrestored_disk();
   for (const auto& head : heads) {
     if (!head) continue;
     for (const auto& [key, value] : *head) {

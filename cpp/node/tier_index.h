@@ -46,6 +46,8 @@ class TierIndex {
   void erase_if_cleared(const LockedStripe& stripe, const TierBlock& block);
   // Returns whether the SSD held any replicated block at startup.
   bool has_restored_replicas() const { return restored_replicas_.load(); }
+  // Returns whether a disk started empty, because it is new, stale or has no usable journal.
+  bool has_unrestored_disk() const { return unrestored_disk_.load(); }
   size_t size(const LockedStripe& stripe) const { return refs_[stripe].size(); }
 
   // ---- called by the tier
@@ -61,9 +63,13 @@ class TierIndex {
   // or if its namespace has since been cleared.
   // REQUIRES: `space` is the block's namespace.
   bool restore(TierRef ref, const BlockRecord& record, const Namespace& space);
+  void note_unrestored_disk() { unrestored_disk_.store(true); }
   // Reports all blocks to the masters again. The tier calls this when a disk goes offline or
-  // returns.
-  void resync() { log_.resync(); }
+  // returns. `has_lost` is true if a disk has gone offline.
+  void resync(bool has_lost) {
+    log_.resync();
+    if (has_lost) log_.note_loss();
+  }
 
  private:
   Tier* const tier_;
@@ -73,7 +79,7 @@ class TierIndex {
   // `refs_` maps a block's hash (BlockName::fingerprint()) to its location on the SSD.
   PerStripe<std::unordered_map<uint64_t, TierRef>> refs_;
   PerStripe<unsigned> num_scans_;
-  std::atomic<bool> restored_replicas_{false};
+  std::atomic<bool> restored_replicas_{false}, unrestored_disk_{false};
 };
 
 }  // namespace kvstore

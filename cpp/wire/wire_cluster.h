@@ -314,7 +314,8 @@ struct Restart {
   // If true, the node has restarted, and has not yet reported all the blocks that survived in DRAM
   // or on SSD.
   bool restoring = false;
-  bool has_kept = false;  // If true, some of the node's blocks in DRAM survived the restart.
+  // If true, some of the node's blocks in DRAM survived the restart, and no disk started empty.
+  bool has_kept = false;
   void fields(auto& c) { c(away_for)(restoring)(has_kept); }
 };
 struct Report {
@@ -387,6 +388,7 @@ struct Report {
   uint32_t disks_full = 0;
   void fields5(auto& c) {
     c.list(disks, kStorageIdsMax, 20)(stops)(stale_mark)(disks_full);
+    copies.fields5(c);
     for (MasterMatches& of_master : matches) of_master.fields5(c);
   }
 };

@@ -121,6 +121,9 @@ struct CopyDelta {
     c.list(used, kAccessedBlocksMax, 52)(uses_lost)(drains_all)(dry_run);
     for (OrderDone& each : done) c.list(each.arrived);
   }
+  // `losses` counts how often this process has lost many blocks at once (ChangeLog::note_loss()).
+  uint64_t losses = 0;
+  void fields5(auto& c) { c(losses); }
 };
 
 struct Order {

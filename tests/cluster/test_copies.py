@@ -1,6 +1,8 @@
 """Tests copies between real nodes: repair, drain, hot prefixes and `replicate`."""
 
 import json
+import resource
+import shutil
 import socket
 import time
 import urllib.request
@@ -60,6 +62,36 @@ def test_replicas_come_back_after_each_kill(pool):
     until(lambda: pool.states()[last]["short_blocks"] == 0)
     assert 'kvstore_node_copied_bytes_total{reason="repair"} 8.388608e+06' in metrics_of(joined)
     pool.store(joined.address).audit()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fate", ["fails", "loses its journal", "is taken out"])
+def test_the_replicas_on_a_lost_disk_are_repaired(pool, tmp_path, fate):
+    disk, holder = tmp_path / "ssd", pool.holder()
+    own = pool.node("", 4, ssd=disk, ssd_capacity="64MiB", keep_pool=holder)
+    nodes = [own, pool.node("b", 64)]
+    store = pool.store(replicas=2)
+    for chain in range(12):
+        assert put(store, chain).replicas == 2
+    nodes += [pool.node(host, 64) for host in "cd"]  # A smaller cluster repairs after any restart.
+    time.sleep(4)  # The checks that follow the puts and the joins would repair the loss, too.
+    assert pool.copied("repair") == 0
+    if fate == "fails":
+        # A file size limit of 0 makes every disk write of the node fail.
+        resource.prlimit(own.pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
+        put(pool.store(own.address), 12)
+        until(lambda: pool.states()[own.address]["disks_off"], 30)
+    else:
+        assert own.stop() == 0
+        if fate == "loses its journal":
+            shutil.rmtree(disk / "journal")
+            own.start()
+        else:
+            pool.node("", 4, keep_pool=holder, listen=own.addresses)
+    # At least 8 of the 12 MiB were not in the node's DRAM.
+    until(lambda: pool.copied("repair") >= 8 * MIB, 30)
+    nodes[1].kill()
+    assert [read(store, chain) for chain in range(8)] == [CHAIN_BLOCKS] * 8
 
 
 def test_a_put_of_held_blocks_makes_up_their_replicas_and_raises_the_wanted_count(pool):

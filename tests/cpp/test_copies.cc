@@ -145,20 +145,43 @@ TEST_CASE("eviction is no reason to repair, but a use is") {
   CHECK(cluster.arrived == std::vector{0U});
 }
 
-TEST_CASE("a node that has begun empty accepts copies of the blocks that it dropped") {
+TEST_CASE("the blocks that a node drops as stale are repaired") {
   SmallCluster cluster(2);
   cluster.put_pairs(3);
-  NodeProcess& wiped = *cluster.nodes[0].process;
-  const wire::Missed everything{1, wire::Missed::kEverything, false, true, {}};
-  wiped.agent->restoration.on_missed({&everything, 1}, cluster.now());
-  wiped.on_change();
-  cluster.run(kSecond);
-  REQUIRE(cluster.replicas(0) == 1);
-  cluster.start(cluster.add_node());  // This node's loss makes the master scan for repairs.
-  cluster.run(kSecond);
-  cluster.nodes[2].process.reset();
   cluster.run(10 * kSecond);
+  const std::string digest(kKeyBytes, 'n');
+  const auto miss = [&](const wire::Missed& missed) {
+    cluster.nodes[0].process->agent->restoration.on_missed({&missed, 1}, cluster.now());
+  };
+  Nanos within = 200 * kSecond;  // A dropped namespace leaves tombstones, which must expire first.
+  SUBCASE("everything") {
+    miss({1, wire::Missed::kEverything, false, true, {}});
+    within = 2 * kSecond;
+  }
+  SUBCASE("a whole namespace") { miss({1, digest, false, true, {}}); }
+  SUBCASE("upserts") { cluster.node(0).clear_namespace(upsert_counter_of(digest), 9); }
+  REQUIRE(cluster.replicas(0) == 1);
+  cluster.run(within);
   for (uint32_t block = 0; block < 3; ++block) CHECK(cluster.replicas(block) == 2);
+}
+
+TEST_CASE("repairs back off while a node keeps losing its blocks, and then restart no drain") {
+  SmallCluster cluster(3);
+  REQUIRE(cluster.drain(2, 5 * kSecond).stage == wire::DrainStage::kDone);
+  cluster.put_pairs(1);
+  cluster.run(10 * kSecond);
+  const Nanos began = cluster.now();
+  for (uint64_t name = 1; cluster.now() < began + 140 * kSecond; ++name) {
+    const wire::Missed everything{name, wire::Missed::kEverything, false, true, {}};
+    cluster.nodes[0].process->agent->restoration.on_missed({&everything, 1}, cluster.now());
+    for (int step = 0; step < 1000; ++step, cluster.run(kMillisecond)) {
+      if (cluster.now() > began + 60 * kSecond)
+        REQUIRE(cluster.node(2).replication().drain().progress.stage == wire::DrainStage::kDone);
+    }
+  }
+  CHECK(cluster.arrived.size() == 8);  // The repairs start at 0, 1, 3, 7, 15, 31, 63 and 123 s.
+  cluster.run(timing.master.rescan_max);
+  CHECK(cluster.replicas(0) == 2);
 }
 
 TEST_CASE("a copy in flight does not outlive a missed removal that leaves no tombstone") {

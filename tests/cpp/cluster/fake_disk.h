@@ -183,7 +183,7 @@ class FakeDiskTier final : public Tier {
       const auto promoted = node_->promoter().promote({&block->record.key, 1}, space, false, {});
       node_->blocks().table.keep(block->record.key, space, true, true);
     }
-    index_->resync();
+    index_->resync(false);
   }
 
   FakeDisk& disk_;
