@@ -298,9 +298,10 @@ def a_read_that_has_timed_out_never_lands_and_leaves_no_descriptor():
 
         descriptors_after_a_put()
         first = cut_one_read()
-        print("descriptors here and at the node:", first, *(cut_one_read() for _ in range(4)))
-        assert [path.failures for path in store.paths()] == [5, 0]
-        until(lambda: all(descriptors() <= first), 60)
+        print("descriptors here and at the node:", first, *(cut_one_read() for _ in range(8)))
+        assert [path.failures for path in store.paths()] == [9, 0]
+        # UCX's own sockets vary by up to 3, whereas a leak would add at least one for each cut.
+        until(lambda: all(descriptors() <= first + 4), 60)
 
 
 def a_connect_without_a_working_link_names_its_cause():
