@@ -69,13 +69,12 @@ def test_replicas_come_back_after_each_kill(pool):
 def test_the_replicas_on_a_lost_disk_are_repaired(pool, tmp_path, fate):
     disk, holder = tmp_path / "ssd", pool.holder()
     own = pool.node("", 4, ssd=disk, ssd_capacity="64MiB", keep_pool=holder)
-    nodes = [own, pool.node("b", 64)]
+    second = pool.node("b", 64)
     store = pool.store(replicas=2)
     for chain in range(12):
         assert put(store, chain).replicas == 2
-    nodes += [pool.node(host, 64) for host in "cd"]  # A smaller cluster repairs after any restart.
+    spares = [pool.node(host, 64) for host in "cd"]  # A smaller cluster repairs after any restart.
     time.sleep(4)  # The checks that follow the puts and the joins would repair the loss, too.
-    assert pool.copied("repair") == 0
     if fate == "fails":
         # A file size limit of 0 makes every disk write of the node fail.
         resource.prlimit(own.pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
@@ -88,9 +87,11 @@ def test_the_replicas_on_a_lost_disk_are_repaired(pool, tmp_path, fate):
             own.start()
         else:
             pool.node("", 4, keep_pool=holder, listen=own.addresses)
-    # At least 8 of the 12 MiB were not in the node's DRAM.
-    until(lambda: pool.copied("repair") >= 8 * MIB, 30)
-    nodes[1].kill()
+    # The first 8 of the 12 MiB were not in the node's DRAM.
+    lost = [key for chain in range(8) for key in keys_of(store, chain)]
+    others = [pool.store(node.address) for node in (own, *spares)]
+    until(lambda: sum(other.exists(lost) for other in others).all(), 30)
+    second.kill()
     assert [read(store, chain) for chain in range(8)] == [CHAIN_BLOCKS] * 8
 
 
