@@ -55,6 +55,10 @@ class FakeDiskTier final : public Tier {
   // Does one round of the work of the SSD tier's background thread.
   void step() {
     if (std::exchange(released_, false)) go_online();
+    if (read_only_ != disk_.is_read_only()) {
+      read_only_ = !read_only_;
+      index_->resync(read_only_);
+    }
     while (online_ && bytes_ > disk_.capacity_bytes) {
       const auto at = std::ranges::min_element(
           blocks_, {}, [](const auto& block) { return block.second->record.used; });
@@ -86,9 +90,9 @@ class FakeDiskTier final : public Tier {
   }
 
   void start(TierIndex& index, Callback, Callback) override { index_ = &index; }
-  bool admits(uint64_t, bool) override { return online_ && !disk_.is_read_only(); }
+  bool admits(uint64_t, bool) override { return takes_writes(); }
   Room reserve(uint64_t length, const Namespace& space, bool) override {
-    if (!online_ || disk_.is_read_only()) return {};
+    if (!takes_writes()) return {};
     const auto block = std::make_shared<FakeDisk::Block>(BlockRecord{}, space.digest,
                                                          std::vector<uint8_t>(length));
     reserved_[++disk_.generation] = block;
@@ -138,10 +142,10 @@ class FakeDiskTier final : public Tier {
     unwritten_[ref.generation] = nullptr;
     return static_cast<int64_t>(gone.mapped()->record.length);
   }
-  TierStatus status() const override { return {online_, 0, next_victim_}; }
+  TierStatus status() const override { return {takes_writes(), 0, next_victim_}; }
   bool behind() const override { return false; }
   uint64_t free_bytes() const override {
-    return online_ && next_victim_ == 0
+    return takes_writes() && next_victim_ == 0
                ? disk_.capacity_bytes - std::min(disk_.capacity_bytes, bytes_)
                : 0;
   }
@@ -175,6 +179,8 @@ class FakeDiskTier final : public Tier {
   bool held_back() const override { return !online_; }
 
  private:
+  // A real disk goes offline at its first failed write, and then offers no room for blocks.
+  bool takes_writes() const { return online_ && !read_only_; }
   void go_online() {
     online_ = true;
     for (const auto& [generation, block] : FakeDisk::Blocks(blocks_)) {
@@ -187,6 +193,7 @@ class FakeDiskTier final : public Tier {
   }
 
   FakeDisk& disk_;
+  bool read_only_ = false;  // step() copies this flag from the disk.
   const uint64_t membership_id_ = disk_.membership_id;
   Node* node_ = nullptr;
   TierIndex* index_ = nullptr;

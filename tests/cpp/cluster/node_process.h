@@ -216,7 +216,10 @@ class NodeProcess : public Process {
     }
   }
   void write_journal() {
-    for (; tier_ != nullptr; world_.scheduler.sleep(kSecond)) tier_->wait_durable(0);
+    for (; tier_ != nullptr; world_.scheduler.sleep(kSecond)) {
+      tier_->step();
+      tier_->wait_durable(0);
+    }
   }
 
   void stop() {
