@@ -77,7 +77,6 @@ class Journal:
         self._lock = threading.RLock()
         self._over = False
         self._folders = [Path(folder).absolute() for folder in node.ssd_folders()]
-        self._several = len(self._folders) + len(node.ssd_missing()) > 1
         self._tables: dict[int, lmdb.Environment] = {}
         self._restore(needed)
         self._threads = [
@@ -197,7 +196,7 @@ class Journal:
                 failed.set()
 
     def _say(self, disk: int, line: str) -> None:
-        self._warn(f"{line} ({self._folders[disk]})" if self._several else line)
+        self._warn(f"{line} ({self._folders[disk]})")
 
     def _log_failures(self, disk: int) -> None:
         while not self._over:
@@ -217,8 +216,22 @@ class Journal:
             self._say(disk, f"ssd: the journal cannot be written: {why}")
         while why and not self._over:
             time.sleep(PAUSE_S)
+            if "MDB_PANIC" in why and not self._reopen(disk):
+                continue
             why = _write(self._tables[disk], changes)
         return not why
+
+    def _reopen(self, disk: int) -> bool:
+        """Reopens a journal, and returns whether it is intact.
+
+        After a failed write of its meta page, LMDB refuses every transaction until it is reopened.
+        """
+        self._tables[disk].close()
+        try:
+            self._tables[disk], head = _open(self._folders[disk] / "journal")
+        except DiskUnavailable:
+            return False  # The journal's failure is in the log, and its disk stays offline.
+        return bool(head)
 
 
 def _write(table: lmdb.Environment, changes: list[Change]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import random
@@ -15,7 +16,7 @@ from pathlib import Path
 import lmdb
 import numpy as np
 import pytest
-from nodes import MasterProcess, NodeProcess, until
+from nodes import MasterProcess, NodeProcess, open_files, until
 from ssd_blocks import BLOCK, MIB, SPEC, Open, block, held, names, put
 from typer.testing import CliRunner
 
@@ -305,6 +306,24 @@ def test_a_journal_that_cannot_be_written_is_told_and_turns_the_tier_off(
         resource.prlimit(node.pid, resource.RLIMIT_FSIZE, limits)
         until(lambda: store.usage().ssd_on and works(remove), 30)
         node.kill()
+    with opened() as store:
+        assert held(store, names(100)) == names(90, 10)
+
+
+def test_a_journal_recovers_from_a_failed_write_of_its_meta_page(opened, tmp_path, caplog):
+    with opened() as store:
+        put(store, names(100))
+    file = (tmp_path / "ssd/journal/data.mdb").resolve()
+    with opened() as store, file.open("rb") as read_only:
+        # LMDB writes its meta pages through a descriptor of their own, which has O_DSYNC.
+        (meta,) = (
+            int(link.name)
+            for link, target in open_files("self").items()
+            if target == str(file) and fcntl.fcntl(int(link.name), fcntl.F_GETFL) & os.O_DSYNC
+        )
+        os.dup2(read_only.fileno(), meta, inheritable=False)
+        until(lambda: works(partial(store.remove, names(10))), 30)
+        assert "the journal cannot be written" in caplog.text
     with opened() as store:
         assert held(store, names(100)) == names(90, 10)
 
