@@ -409,12 +409,24 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
   }
 }
 
+// A repair skips a block that is on its way from another node. If `source` has not delivered such a
+// block, for example because its disk has failed, the repair must look at the block again.
+void CopyScheduler::rescan_other_holders(std::span<const BlockKey> keys, NodeNumber source) {
+  for (const BlockKey& key : keys) {
+    const auto at = under_replicated_.find(key.bytes);
+    if (at == under_replicated_.end() || at->second.owner == source) continue;
+    Member* const owner = members_.find(at->second.owner);
+    if (owner != nullptr && !owner->drains()) scan_soon(*owner, true);
+  }
+}
+
 void CopyScheduler::on_order_end(const CopyOrders::Flight& flight, const wire::OrderDone& done) {
   std::vector<BlockKey> keys;
   for (const UnderReplicatedBlock& block : flight.blocks) {
     if (under_replicated_.contains(block.key.bytes)) keys.push_back(block.key);
   }
   recheck(keys);
+  if (done.copied < flight.blocks.size()) rescan_other_holders(keys, flight.source);
   Member* const source = members_.find(flight.source);
   if (source == nullptr) return;
   MemberCopies::Queue& queue = source->copies.queue;

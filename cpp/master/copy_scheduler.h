@@ -111,6 +111,7 @@ class CopyScheduler {
                               const Replicas& replicas);
   void recheck(std::span<const BlockKey> keys);
   void order_queued(Member& source, Nanos now);
+  void rescan_other_holders(std::span<const BlockKey> keys, NodeNumber source);
   void on_order_end(const CopyOrders::Flight& flight, const wire::OrderDone& done);
 
   // ---- replica_scans.cc

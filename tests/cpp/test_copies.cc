@@ -159,10 +159,28 @@ TEST_CASE("the blocks that a node drops as stale are repaired") {
     within = 2 * kSecond;
   }
   SUBCASE("a whole namespace") { miss({1, digest, false, true, {}}); }
-  SUBCASE("upserts") { cluster.node(0).clear_namespace(upsert_counter_of(digest), 9); }
+  SUBCASE("upserts") {
+    for (const uint32_t count : {2, 3, 4})
+      cluster.node(1).clear_namespace(upsert_counter_of(digest), count);
+    cluster.node(0).clear_namespace(upsert_counter_of(digest), 4);
+  }
   REQUIRE(cluster.replicas(0) == 1);
   cluster.run(within);
   for (uint32_t block = 0; block < 3; ++block) CHECK(cluster.replicas(block) == 2);
+}
+
+TEST_CASE("blocks are repaired when their node loses them in the middle of its drain") {
+  SmallCluster cluster(3);
+  cluster.put_pairs(5);
+  cluster.run(10 * kSecond);
+  cluster.network.cut[{cluster.nodes[0].host, cluster.nodes[2].host}] = cluster.now() + 3 * kSecond;
+  cluster.drain(0, kSecond);
+  REQUIRE(cluster.num_ordered == 5);
+  REQUIRE(cluster.arrived.empty());
+  const wire::Missed everything{1, wire::Missed::kEverything, false, true, {}};
+  cluster.nodes[0].process->agent->restoration.on_missed({&everything, 1}, cluster.now());
+  cluster.run(20 * kSecond);
+  for (uint32_t block = 0; block < 5; ++block) CHECK(cluster.replicas(block) == 2);
 }
 
 TEST_CASE("repairs back off while a node keeps losing its blocks, and then restart no drain") {
