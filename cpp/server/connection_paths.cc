@@ -41,12 +41,14 @@ void Connection::handle_ping(const wire::Ping& ping) {
 
 void Connection::note_path(PathCounters& path, bool failed) {
   if (!failed) {
-    if (path.down.load(std::memory_order_relaxed) && path.down.exchange(false))
+    if (path.down.load(std::memory_order_relaxed) && path.down.exchange(false) &&
+        path.logged_down.exchange(false))
       parts_.log_event("info", "path is back", {{"path", path.address}, {"peer", from_}});
     return;
   }
   path.failures.fetch_add(1, std::memory_order_relaxed);
-  if (now_ < path.quiet_until.load() || path.down.exchange(true)) return;
+  path.down.store(true);
+  if (now_ < path.quiet_until.load() || path.logged_down.exchange(true)) return;
   path.quiet_until.store(now_ + timing.network.path_log);
   LogFields fields = named("");
   fields.emplace(fields.begin(), "path", path.address);

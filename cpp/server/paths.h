@@ -18,9 +18,9 @@ struct PathCounters {
   std::atomic<uint64_t> bytes_in{0}, bytes_out{0}, failures{0};
   // quiet_until rate-limits the "path failed" warning. Failures before this time are only counted.
   std::atomic<Nanos> quiet_until{0};
-  // `down` is set when the server logs that this network path has failed. It is cleared when data
-  // arrives over the path again.
-  std::atomic<bool> down{false};
+  // `down` is set when this network path fails, and `logged_down` when the server logs that. Both
+  // are cleared when data arrives over the path again.
+  std::atomic<bool> down{false}, logged_down{false};
 };
 
 // This class tracks a session's open and recently closed connections. After a connection breaks, it
