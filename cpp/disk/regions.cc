@@ -509,7 +509,7 @@ void Regions::make_ready(uint32_t number) {
   order_.withdraw(number);
   auto places = std::exchange(region.places, {});
   auto tails = std::exchange(region.tails, {});
-  // Unlock first. After a large clear, one free() can spend 60 ms merging malloc's small chunks.
+  // Unlock first. Returning pages to the OS is slow, and a large clear empties many regions.
   lock.unlock();
   free_with_pages(&places);
   free_with_pages(&tails);

@@ -7,8 +7,8 @@ namespace kvstore {
 std::optional<TierRef> TierIndex::find(const LockedStripe& stripe, const BlockName& name,
                                        Tier::Held least) const {
   if (tier_ == nullptr) return std::nullopt;
-  const auto at = refs_[stripe].find(name.fingerprint());
-  if (at == refs_[stripe].end() || tier_->holds(at->second, name.key, name.space) < least)
+  const auto at = refs_[stripe].map.find(name.fingerprint());
+  if (at == refs_[stripe].map.end() || tier_->holds(at->second, name.key, name.space) < least)
     return std::nullopt;
   return at->second;
 }
@@ -36,7 +36,7 @@ void TierIndex::scan(uint32_t number, const Namespace* only, const Visit& visit)
   constexpr size_t kStep = 256;
   constexpr float kNeverFull = 1 << 20;
   LockedStripe stripe = stripes_.lock_number(number);
-  auto& refs = refs_[stripe];
+  auto& refs = refs_[stripe].map;
   if (refs.empty()) return;
   const auto end_scan = [&](unsigned* scans) {
     if (--*scans == 0) refs.max_load_factor(1);
@@ -69,7 +69,7 @@ void TierIndex::commit(const LockedStripe& stripe, const BlockName& name, TierRe
   if (!tier_->commit(ref, std::move(record))) return;
   count_tier_bytes(name.space, length);
   try {
-    const auto [at, is_new] = refs_[stripe].try_emplace(name.fingerprint(), ref);
+    const auto [at, is_new] = refs_[stripe].map.try_emplace(name.fingerprint(), ref);
     if (!is_new) count_tier_bytes(name.space, -tier_->erase(std::exchange(at->second, ref), false));
   } catch (const std::bad_alloc&) {
     count_tier_bytes(name.space, -tier_->erase(ref, false));
@@ -80,7 +80,7 @@ bool TierIndex::erase(const LockedStripe& stripe, const BlockName& name) {
   const auto ref = find(stripe, name, Tier::Held::kOffline);
   if (!ref) return false;
   count_tier_bytes(name.space, -tier_->erase(*ref, false));
-  refs_[stripe].erase(name.fingerprint());
+  refs_[stripe].map.erase(name.fingerprint());
   return true;
 }
 
@@ -100,7 +100,7 @@ size_t TierIndex::erase_all() {
 void TierIndex::erase_if_cleared(const LockedStripe& stripe, const TierBlock& block) {
   const BlockName name = name_of(block.record);
   if (block.record.version >= name.space.version.load()) return;
-  refs_[stripe].erase(name.fingerprint());
+  refs_[stripe].map.erase(name.fingerprint());
   count_tier_bytes(name.space, -tier_->erase(block.ref, true));
   if (stripe->find(name) != kNotHere) return;
   log_.add(stripe, name.key, name.space, TierKind::kNone);
@@ -119,10 +119,10 @@ std::set<const std::string*> TierIndex::over_quota() const {
 bool TierIndex::lose(const TierBlock& block, bool evicted) {
   const BlockName name = name_of(block.record);
   const auto [stripe, id] = stripes_.find(name);
-  const auto at = refs_[stripe].find(name.fingerprint());
-  if (at == refs_[stripe].end() || at->second != block.ref) return false;
+  const auto at = refs_[stripe].map.find(name.fingerprint());
+  if (at == refs_[stripe].map.end() || at->second != block.ref) return false;
   if (evicted && !tier_->evicts(block.ref)) return false;
-  refs_[stripe].erase(at);
+  refs_[stripe].map.erase(at);
   count_tier_bytes(name.space, -tier_->erase(block.ref, evicted));
   if (evicted) name.space.ssd_evictions.fetch_add(1, std::memory_order_relaxed);
   if (id != kNotHere) return true;
@@ -137,7 +137,7 @@ bool TierIndex::restore(TierRef ref, const BlockRecord& record, const Namespace&
   const BlockName name = stripes_.name(record.key, space);
   const LockedStripe stripe = stripes_.lock(name.hash);
   if (record.version != name.space.version.load()) return false;
-  if (!refs_[stripe].try_emplace(name.fingerprint(), ref).second) return false;
+  if (!refs_[stripe].map.try_emplace(name.fingerprint(), ref).second) return false;
   log_.add(stripe, record.key, name.space, TierKind::kDisk);
   if (record.replicas > 1) restored_replicas_.store(true);
   count_tier_bytes(name.space, static_cast<int64_t>(record.length));

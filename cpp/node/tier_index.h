@@ -5,8 +5,11 @@
 // Threads: any.
 #pragma once
 
+#include <memory>
 #include <set>
+#include <unordered_map>
 
+#include "memory/small_object_pool.h"
 #include "node/change_log.h"
 #include "stripes/tier.h"
 
@@ -48,7 +51,7 @@ class TierIndex {
   bool has_restored_replicas() const { return restored_replicas_.load(); }
   // Returns whether a disk started empty, because it is new, stale or has no usable journal.
   bool has_unrestored_disk() const { return unrestored_disk_.load(); }
-  size_t size(const LockedStripe& stripe) const { return refs_[stripe].size(); }
+  size_t size(const LockedStripe& stripe) const { return refs_[stripe].map.size(); }
 
   // ---- called by the tier
   BlockName name_of(const BlockRecord& record) const {
@@ -76,8 +79,14 @@ class TierIndex {
   const Stripes& stripes_;
   const NamespaceRegistry& namespaces_;
   ChangeLog& log_;
-  // `refs_` maps a block's hash (BlockName::fingerprint()) to its location on the SSD.
-  PerStripe<std::unordered_map<uint64_t, TierRef>> refs_;
+  struct Refs {
+    // An entry of the map consists of a link, a key and a value.
+    using Pool = SmallObjectPool<sizeof(void*) + sizeof(uint64_t) + sizeof(TierRef)>;
+    std::unique_ptr<Pool> pool = std::make_unique<Pool>();
+    // This maps a block's hash (BlockName::fingerprint()) to its location on the SSD.
+    std::pmr::unordered_map<uint64_t, TierRef> map{pool.get()};
+  };
+  PerStripe<Refs> refs_;
   PerStripe<unsigned> num_scans_;
   std::atomic<bool> restored_replicas_{false}, unrestored_disk_{false};
 };
