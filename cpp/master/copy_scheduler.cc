@@ -26,6 +26,14 @@ Nanos next_backoff(Nanos backoff) {
   return std::clamp(2 * backoff, timing.master.rescan_min, timing.master.rescan_max);
 }
 
+// Returns whether the backoff has elapsed, and if so starts a longer one.
+bool pass_backoff(MemberCopies::Backoff& backoff, Nanos now) {
+  if (now < backoff.next_at) return false;
+  backoff.delay = next_backoff(backoff.delay);
+  backoff.next_at = now + backoff.delay;
+  return true;
+}
+
 void scan_soon(Member& member, bool repairs) {
   member.copies.scan_due = 0;
   member.copies.repair_due |= repairs;
@@ -90,12 +98,15 @@ void CopyScheduler::on_loss(bool repairs, bool restarts_drains) {
 // Starts a repair if a node has reported a new loss. A dying disk can fail and return every second,
 // so these repairs back off. At the longest backoff they leave drains alone, so that those can end.
 void CopyScheduler::note_losses(MemberCopies::Losses& losses, uint64_t reported, Nanos now) {
+  // A long time without a loss resets the backoff, but never during a drain.
+  const auto drains = [](const auto& row) { return is_drain_running(row.second.get()); };
+  if (losses.backoff.delay > 0 && now - losses.backoff.next_at > 10 * timing.master.rescan_max &&
+      std::ranges::none_of(members_.table(), drains))
+    losses.backoff = {};
   losses.reported = std::max(losses.reported, reported);
-  if (losses.repaired == losses.reported || now < losses.next_repair_at) return;
+  if (losses.repaired == losses.reported || !pass_backoff(losses.backoff, now)) return;
   losses.repaired = losses.reported;
-  losses.backoff = next_backoff(losses.backoff);
-  losses.next_repair_at = now + losses.backoff;
-  on_loss(true, losses.backoff < timing.master.rescan_max);
+  on_loss(true, losses.backoff.delay < timing.master.rescan_max);
 }
 
 // This runs when a node becomes able to receive copies, for example after it joins. It schedules
@@ -126,7 +137,7 @@ void CopyScheduler::note_restart(Member& member, const wire::Restart& restart, u
     const auto takes = [](const auto& row) { return row.second->is_destination(); };
     const bool few = std::ranges::count_if(members_.table(), takes) < kUsualReplicasMax;
     const bool repairs =
-        copies.repair_due || copies.scan.pass == Pass::kRepair ||
+        copies.repair_due || copies.needs_rescan || copies.scan.pass == Pass::kRepair ||
         copies.losses.repaired < copies.losses.reported ||
         copies.queue.blocks.size() + copies.queue.failed.size() + member.orders.keys_out > 0;
     away_.push_back({member.node.number, member.node.address, id, member.record.storage,
@@ -223,6 +234,10 @@ void CopyScheduler::note_progress(Member& member, const wire::CopyDelta& delta, 
   copies.hot_room_bytes = delta.hot_room_bytes;
   for (const wire::OrderDone& done : delta.done) orders_.on_done(member, done);
   note_losses(copies.losses, delta.losses, now);
+  if (copies.needs_rescan && !member.drains() && pass_backoff(copies.rescan_backoff, now)) {
+    copies.needs_rescan = false;
+    scan_soon(member, true);
+  }
   take_accesses(member, delta, now);
   if (delta.uses_lost && !member.drains()) {
     copies.scan_due = std::min(copies.scan_due, now + timing.master.rescan_max);
@@ -416,7 +431,7 @@ void CopyScheduler::rescan_other_holders(std::span<const BlockKey> keys, NodeNum
     const auto at = under_replicated_.find(key.bytes);
     if (at == under_replicated_.end() || at->second.owner == source) continue;
     Member* const owner = members_.find(at->second.owner);
-    if (owner != nullptr && !owner->drains()) scan_soon(*owner, true);
+    if (owner != nullptr && !owner->drains()) owner->copies.needs_rescan = true;
   }
 }
 

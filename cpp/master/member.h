@@ -62,10 +62,17 @@ struct MemberCopies {
   // `resumes` is true while the node is coming back from a warm restart.
   bool resumes = false;
   uint64_t hot_room_bytes = 0;
+  // A Backoff spaces out the scans that a recurring fault asks for.
+  struct Backoff {
+    Nanos next_at = 0, delay = 0;
+  };
+  // `needs_rescan` is true if another node has failed to copy a block that this node must repair.
+  bool needs_rescan = false;
+  Backoff rescan_backoff;
   struct Losses {
     // These are the node's latest CopyDelta::losses, and the value that started the last repair.
     uint64_t reported = 0, repaired = 0;
-    Nanos next_repair_at = 0, backoff = 0;
+    Backoff backoff;
   } losses;
   // This list tells the node which of its blocks were just used on other nodes. It is sent with the
   // master's next reply.

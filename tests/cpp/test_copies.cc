@@ -200,6 +200,30 @@ TEST_CASE("repairs back off while a node keeps losing its blocks, and then resta
   CHECK(cluster.arrived.size() == 8);  // The repairs start at 0, 1, 3, 7, 15, 31, 63 and 123 s.
   cluster.run(timing.master.rescan_max);
   CHECK(cluster.replicas(0) == 2);
+
+  cluster.run(12 * timing.master.rescan_max);  // This quiet time resets the backoff.
+  for (const uint64_t name : {1000, 1001}) {
+    const wire::Missed everything{name, wire::Missed::kEverything, false, true, {}};
+    cluster.nodes[0].process->agent->restoration.on_missed({&everything, 1}, cluster.now());
+    REQUIRE(cluster.replicas(0) == 1);
+    cluster.run(3 * kSecond);
+    CHECK(cluster.replicas(0) == 2);
+  }
+}
+
+TEST_CASE("repairs back off while the copies of two holders keep failing") {
+  SmallCluster cluster(2);
+  for (const uint32_t at : {0, 1}) cluster.put(at, at, 3);  // Each node must repair one block.
+  cluster.run(10 * kSecond);
+  REQUIRE(cluster.num_ordered == 2);
+  cluster.start(cluster.add_node());
+  const Nanos outage = 300 * kSecond;
+  for (const size_t at : {0, 1})
+    cluster.network.cut[{cluster.nodes[at].host, cluster.nodes[2].host}] = cluster.now() + outage;
+  cluster.run(outage);
+  CHECK(cluster.num_ordered < 100);  // Without a backoff, the holders retry every two seconds.
+  cluster.run(2 * timing.master.rescan_max);
+  for (const uint32_t block : {0, 1}) CHECK(cluster.replicas(block) == 3);
 }
 
 TEST_CASE("a copy in flight does not outlive a missed removal that leaves no tombstone") {
