@@ -34,6 +34,7 @@ from kvstore.errors import DiskUnavailable
 
 PAUSE_S: Final = 1.0  # The threads retry failed writes and check for shutdown at this interval.
 ROOM_BYTES: Final = 16 << 20
+_STARTUP_ADVICE: Final = "; remove it to start with an empty disk"
 # At shutdown, a node gets this long to write its DRAM blocks to the SSD. Callers may allow longer.
 CLOSE_S: Final = 5.0
 _MAP_BYTES: Final = 1 << 20  # LMDB's map starts at this size, and doubles when it is full.
@@ -214,24 +215,28 @@ class Journal:
         why = _write(self._tables[disk], changes)
         if why:
             self._say(disk, f"ssd: the journal cannot be written: {why}")
+        logged = ""
         while why and not self._over:
             time.sleep(PAUSE_S)
-            if "MDB_PANIC" in why and not self._reopen(disk):
+            if "MDB_PANIC" in why and (refusal := self._reopen(disk)):
+                if refusal != logged:
+                    self._say(disk, f"ssd: the journal cannot be reopened: {refusal}")
+                logged = refusal
                 continue
             why = _write(self._tables[disk], changes)
         return not why
 
-    def _reopen(self, disk: int) -> bool:
-        """Reopens a journal, and returns whether it is intact.
+    def _reopen(self, disk: int) -> str:
+        """Reopens a journal. Returns "" if it is intact, or else the error message.
 
         After a failed write of its meta page, LMDB refuses every transaction until it is reopened.
         """
         self._tables[disk].close()
         try:
             self._tables[disk], head = _open(self._folders[disk] / "journal")
-        except DiskUnavailable:
-            return False  # The journal's failure is in the log, and its disk stays offline.
-        return bool(head)
+        except DiskUnavailable as error:
+            return str(error).removesuffix(_STARTUP_ADVICE)
+        return "" if head else "it is empty or corrupt; restart the node"
 
 
 def _write(table: lmdb.Environment, changes: list[Change]) -> str:
@@ -269,7 +274,7 @@ def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
         with table.begin() as reading:
             return table, _checked_head(reading)
     except (lmdb.Error, OSError) as error:
-        raise DiskUnavailable(f"{path}: {error}; remove it to start with an empty disk") from None
+        raise DiskUnavailable(f"{path}: {error}{_STARTUP_ADVICE}") from None
 
 
 def _lengthen(table: lmdb.Environment) -> None:
@@ -285,7 +290,7 @@ def _lengthen(table: lmdb.Environment) -> None:
 
 def _refuse_if_truncated(path: Path) -> None:
     if _is_truncated(path / "data.mdb"):
-        raise DiskUnavailable(f"{path}: its end is missing; remove it to start with an empty disk")
+        raise DiskUnavailable(f"{path}: its end is missing{_STARTUP_ADVICE}")
 
 
 def _is_truncated(file: Path) -> bool:

@@ -322,6 +322,10 @@ def test_a_journal_recovers_from_a_failed_write_of_its_meta_page(opened, tmp_pat
             if target == str(file) and fcntl.fcntl(int(link.name), fcntl.F_GETFL) & os.O_DSYNC
         )
         os.dup2(read_only.fileno(), meta, inheritable=False)
+        with pytest.MonkeyPatch.context() as full_disk:
+            full_disk.setattr("kvstore.journal.ROOM_BYTES", 1 << 62)
+            assert not works(partial(store.remove, names(10)))
+            until(lambda: "the journal cannot be reopened" in caplog.text, 30)
         until(lambda: works(partial(store.remove, names(10))), 30)
         assert "the journal cannot be written" in caplog.text
     with opened() as store:
