@@ -41,8 +41,8 @@ void Connection::handle_ping(const wire::Ping& ping) {
 
 void Connection::note_path(PathCounters& path, bool failed) {
   if (!failed) {
-    if (path.down.load(std::memory_order_relaxed) && path.down.exchange(false) &&
-        path.logged_down.exchange(false))
+    if (path.down.load(std::memory_order_relaxed)) path.down.store(false);
+    if (path.logged_down.load(std::memory_order_relaxed) && path.logged_down.exchange(false))
       parts_.log_event("info", "path is back", {{"path", path.address}, {"peer", from_}});
     return;
   }

@@ -347,6 +347,22 @@ class Line:
 # ---- a session -----------------------------------------------------------------------------------
 
 
+def line_of_wire_3(address: str, record: bytes, token: bytes, tenant: str = "") -> Line:
+    """Opens an authenticated connection that speaks wire version 3."""
+    line = Line(address)
+    fields = hello_fields(version_min=2, version_max=3, record=record)
+    hello = encode("Hello", **fields) + struct.pack("<II", 0, len(tenant)) + tenant.encode()
+    line.socket.sendall(frame("Hello", hello))
+    line.ask("Proof", "Welcome", proof=prove(token, CLIENT, hello, line.receive("Challenge").body))
+    return line
+
+
+def ping(line: Line, *, path: int = 255, failed: bool = False, heard: int = 0) -> None:
+    """Sends a Ping (cpp/wire/wire_paths.h), which has no reply."""
+    ping_type, body = 77, struct.pack("<B?QQQ", path, failed, heard, 0, 0)
+    line.socket.sendall(HEADER.pack(MAGIC, ping_type, 0, len(body), 0, 0, 0, bytes(16)) + body)
+
+
 def key(name: str | int) -> bytes:
     """Returns a block key for rank 0 of world size 1."""
     return hashlib.sha256(str(name).encode()).digest()[:28] + b"\0\0\0\1"

@@ -16,7 +16,6 @@ TOKEN = b"s" * 40
 SPEC = kvstore.BlockSpec("lent", block_bytes=MIB, tenant="alice")
 BLOCK = bytes(range(256)) * (MIB // 256)
 KEY = raw.key("read")
-PING = 77
 
 
 @pytest.fixture
@@ -39,26 +38,15 @@ def as_keys(*keys):
 
 
 def reader(node, tenant=""):
-    """Opens a wire version 3 connection whose socket can buffer a whole unread block."""
-    line = raw.Line(node.path)
-    fields = raw.hello_fields(version_min=2, version_max=3, record=SPEC.canonical())
-    hello = raw.encode("Hello", **fields) + struct.pack("<II", 0, len(tenant)) + tenant.encode()
-    line.socket.sendall(raw.frame("Hello", hello))
+    """Opens a connection whose socket can buffer a whole unread block."""
     token = _core.tenant_token(TOKEN, tenant) if tenant else TOKEN
-    proof = raw.prove(token, raw.CLIENT, hello, line.receive("Challenge").body)
-    line.ask("Proof", "Welcome", proof=proof)
-    return line
+    return raw.line_of_wire_3(node.path, SPEC.canonical(), token, tenant)
 
 
 def ask_for_block(line, request=7):
     body = raw.encode("Get", keys=[KEY], room=[MIB], wait_ns=0) + struct.pack("<Q??", 0, 0, 1)
     line.socket.sendall(raw.frame("Get", body, request=request))
     return line.receive_head("Blocks")
-
-
-def confirm(line, request):
-    body = struct.pack("<B?QQQ", 255, 0, request, 0, 0)
-    line.socket.sendall(raw.HEADER.pack(raw.MAGIC, PING, 0, len(body), 0, 0, 0, bytes(16)) + body)
 
 
 def reuse_every_slot(store):
@@ -82,10 +70,10 @@ def test_a_reader_that_stops_before_the_end_never_gets_a_reused_slots_bytes(node
 def test_the_lease_lasts_until_the_reader(node, store, end):
     with reader(node) as line:
         assert line.read(ask_for_block(line).payload_bytes) == BLOCK
-        confirm(line, 6)
+        raw.ping(line, heard=6)
         line.ask("Usage", "UsageIs")
         assert store.usage().leased_blocks == 1
-        confirm(line, 7) if end == "confirms" else line.close()
+        raw.ping(line, heard=7) if end == "confirms" else line.close()
         until(lambda: store.usage().leased_blocks == 0)
 
 

@@ -11,6 +11,7 @@ import urllib.request
 
 import numpy as np
 import pytest
+import raw
 from links import BLOCKS, TOKEN, Programs, carried, round_trip, run, states, traffic
 from nodes import MIB, MasterProcess, until
 from pool import SPEC, bytes_of, keys_of, put, read
@@ -151,19 +152,29 @@ def test_a_frozen_node_is_no_failed_path(links):
     assert WARNINGS == []
 
 
+def metrics():
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open("http://10.9.2.2:9400/metrics") as page:
+        return page.read().decode()
+
+
+@over_links
+def test_a_path_that_fails_again_at_once_is_shown_as_down(links):
+    node = links.node(metrics="10.9.2.2:9400")
+    for failed in (True, False, True):
+        with raw.line_of_wire_3(node.path, SPEC.canonical(), TOKEN.encode()) as line:
+            raw.ping(line, path=0, failed=failed)
+            line.ask("Usage", "UsageIs")
+    until(lambda: 'kvstore_node_path_failures_total{path="10.9.0.2:7400"} 2.0' in metrics())
+    assert 'kvstore_node_path_down{path="10.9.0.2:7400"} 1.0' in metrics()
+
+
 @pytest.mark.slow
 @over_links
 def test_an_idle_session_leaves_a_dead_link_and_the_tools_name_it(links):
     node = links.node(metrics="10.9.2.2:9400")
     store = connected(links, node)
     round_trip(store, 1, 64)
-
-    def metrics():
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
-            "http://10.9.2.2:9400/metrics"
-        ) as page:
-            return page.read().decode()
-
     assert sum(map(float, re.findall(r"path_bytes_out_total{.*} (.*)", metrics()))) > 8 * MIB
     links.drop(0)
     until(lambda: 'kvstore_node_path_down{path="10.9.0.2:7400"} 1.0' in metrics(), 20)
