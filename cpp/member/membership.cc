@@ -97,7 +97,7 @@ class Membership::MasterLink {
       if (io == Io::kTimedOut) return "it has not answered in time";
       if (io != Io::kDone) break;
       if (!reporter_.on_reply(std::move(reply), monotonic_now()))
-        return "it has forgotten this node; does another node have the same address?";
+        return "it has forgotten this node, which was silent for too long or shares its address";
     }
     return "the connection was lost";
   }
