@@ -125,7 +125,8 @@ class PutResult(Statuses):
         self.parent_held = parent_held
         self.message = message
         self.visible = visible
-        self.replicas = replicas
+        has_failed = len(codes) > 0 and Status.OK not in codes and Status.EXISTS not in codes
+        self.replicas = 0 if has_failed else replicas
 
     @property
     def stored(self) -> int:
