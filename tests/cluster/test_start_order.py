@@ -30,7 +30,8 @@ def test_a_client_that_came_before_the_master_gets_the_cluster(tmp_path):
         pool.master.kill()
         store = pool.store(wait=False)
         early = keys_of(store, 1)
-        assert store.put(early, bytes_of(1))[0] is Status.UNAVAILABLE
+        refused = store.put(early, bytes_of(1))
+        assert (refused[0], refused.replicas) == (Status.UNAVAILABLE, 0)
         with store.match_prefix(early) as miss, store.writing(early) as writing:
             pool.master.start()
             pool.node("a")
