@@ -1,6 +1,6 @@
 """Collects a master's input for daemon/health.py, and tracks how long each problem has lasted.
 
-Only the event loop calls `tick` and `answer`. Any thread may read the results.
+Only the event loop calls `poll`, `tick` and `answer`. Any thread may read the results.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from kvstore.master.leadership import Leadership
 
 # The health report warns about a lost node for this many seconds after the node is dropped.
 LOST_S: Final = 3600.0
+# A healthy cluster is checked this often, since a check costs CPU time for every node.
+HEALTHY_POLL_S: Final = 2.0
 # Each master times a silent node with its own timer, so allow a 10% margin on the timeout.
 _TIMEOUT_FRACTION: Final = 0.9
 
@@ -76,6 +78,9 @@ class HealthWatch:
         self._master, self._leadership, self._address = master, leadership, address
         self._began_s: dict[tuple[str, str], float] = {}
         self._losses = Losses(strike_off_s)
+        # A silent node must be noticed before it expires, even with a short `strike_off_s`.
+        self._poll_s = min(HEALTHY_POLL_S, strike_off_s / 100)
+        self._due_s = 0.0
         self.problems: list[Problem] = []
         self.tick()
 
@@ -95,6 +100,11 @@ class HealthWatch:
         own = MasterStatus(self._address, __version__, role, state.behind, not state.trouble)
         return sorted([own, *state.other_masters], key=lambda each: each.address)
 
+    def poll(self) -> None:
+        """Calls `tick`, unless a recent check has found the cluster healthy."""
+        if time.monotonic() >= self._due_s:
+            self.tick()
+
     def tick(self) -> None:
         """Reevaluates the cluster's health and updates `problems`."""
         now, nodes = time.monotonic(), self.nodes()
@@ -109,6 +119,7 @@ class HealthWatch:
             if now - began_s[key] >= CAUSES[found.cause].hold_s:
                 problems.append(replace(found, for_s=now - began_s[key]))
         self._began_s, self.problems = began_s, problems
+        self._due_s = now if present else now + self._poll_s
 
     def answer(self) -> dict[str, Any]:
         """Returns a fresh health report for `kvstore stat` and `kvstore doctor`."""

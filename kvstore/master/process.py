@@ -244,7 +244,7 @@ async def _run(
             master.note_awake()
         for number, address in master.tick():
             log.write("warning", "node struck off", {"node": number, "address": address})
-        watch.tick()
+        watch.poll()
         log.write_events(())
         # Start the charts after all nodes have reported. A late node would look like a spike.
         if options.metrics is not None and not service.unready():

@@ -81,7 +81,7 @@ def verdict(monkeypatch):
 
     def judge(*facts, **more):
         arrange(*facts, **more)
-        watch.tick()
+        watch.poll()
         return {each.cause: each.detail for each in watch.problems}
 
     arrange(0, "abcde")
@@ -102,8 +102,14 @@ def test_a_replaced_or_forgotten_node_is_not_lost(verdict, up, gone_s):
     assert verdict(gone_s, up) == {}
 
 
+def test_only_a_healthy_cluster_is_checked_rarely(verdict):
+    assert verdict(1, "abcd", "e") == {}
+    assert verdict(2, "abcd", "e") == {"node_silent": ""}
+    assert verdict(2.25, "abcde") == {}
+
+
 def test_one_stall_of_etcd_is_no_problem(verdict):
-    assert verdict(1, "a", trouble="late") == verdict(3, "a", trouble="late") == {}
+    assert verdict(2, "a", trouble="late") == verdict(4, "a", trouble="late") == {}
     assert verdict(9, "a", trouble="late").keys() == {"no_leader", "state_unavailable"}
 
 
