@@ -237,24 +237,14 @@ ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& r
   for (const Run& run :
        all_new ? std::vector<Run>{} : map_.locate(keys, chain, map_.wait_of(limits))) {
     const Keys some = keys.subspan(at, run.blocks);
-    const MemberPtr first = map_.choose(run, {}, nullptr);
-    const auto touch_at = [&](const MemberPtr& member) {
-      return prefix == nullptr || member == nullptr
-                 ? touch(member, some, limits)
-                 : prefixes_.add(*prefix, member, some, request.skip + at, limits);
-    };
-    const std::vector<bool> held = touch_at(first);
-    for (const MemberPtr& member : wanted > 1 ? run.holders : Members{}) {
-      if (member != first) touch_at(member);
-    }
-    for (size_t i = 0; i < held.size(); ++i, ++at) {
-      if (!held[i] || (chain && !existence.fresh.empty())) {
+    for (const uint32_t replicas : count_replicas(run, some, request.skip + at, prefix, limits)) {
+      if (replicas == 0 || (chain && !existence.fresh.empty())) {
         existence.fresh.push_back(at);
-      } else if (run.holders.size() < wanted) {
+      } else if (replicas < wanted) {
         existence.under_replicated_keys.push_back(keys[at]);
-        existence.replicas =
-            std::min(existence.replicas, static_cast<uint32_t>(run.holders.size()));
+        existence.replicas = std::min(existence.replicas, replicas);
       }
+      ++at;
     }
   }
   while (at < keys.size()) existence.fresh.push_back(at++);
@@ -264,6 +254,24 @@ ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& r
     puts_until_guess_.store(left - 1);
   }
   return existence;
+}
+
+// Counts the nodes that confirm each block of a run, and marks the blocks as recently used there.
+// The master's index may list a node that has just dropped a block, so a block is missing only if
+// no listed node confirms it. `depth` is the position of the run's first block in its prompt.
+std::vector<uint32_t> ClusterWriter::count_replicas(const Run& run, Keys keys, size_t depth,
+                                                    LongPrefix* prefix, const CallLimits& limits) {
+  std::vector<uint32_t> replicas(keys.size());
+  Members asked;
+  while (const MemberPtr member = map_.choose(run, asked, nullptr)) {
+    const std::vector<bool> held = prefix == nullptr
+                                       ? touch(member, keys, limits)
+                                       : prefixes_.add(*prefix, member, keys, depth, limits);
+    for (size_t i = 0; i < held.size(); ++i) replicas[i] += held[i] ? 1 : 0;
+    if (map_.master().options().replicas == 1 && std::ranges::count(replicas, 0U) == 0) break;
+    asked.push_back(member);
+  }
+  return replicas;
 }
 
 // Asks the master to create the missing replicas right away.
@@ -284,7 +292,7 @@ void ClusterWriter::ask_for_replicas(std::vector<BlockKey> keys) {
 // because the master's index may be stale.
 std::vector<bool> ClusterWriter::touch(const MemberPtr& member, Keys keys,
                                        const CallLimits& limits) {
-  const auto client = member == nullptr ? nullptr : map_.client_of(*member);
+  const auto client = map_.client_of(*member);
   const size_t held = client == nullptr ? 0 : client->touch(keys, share_of_time(limits, true));
   if (held == 0 || held == keys.size()) return std::vector<bool>(keys.size(), held > 0);
   try {

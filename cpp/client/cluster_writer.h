@@ -46,6 +46,8 @@ class ClusterWriter {
   // kLongChainBlocks).
   ExistenceCheck check_existence(const PutRequest& request, LongPrefix* prefix,
                                  const CallLimits& limits);
+  std::vector<uint32_t> count_replicas(const Run& run, Keys keys, size_t depth, LongPrefix* prefix,
+                                       const CallLimits& limits);
   bool expects_new(const PutRequest& request);
   void warn_of_unknown_node(const std::string& address, const CallLimits& limits);
   void ask_for_replicas(std::vector<BlockKey> keys);
