@@ -125,8 +125,8 @@ class PutResult(Statuses):
         self.parent_held = parent_held
         self.message = message
         self.visible = visible
-        has_failed = len(codes) > 0 and Status.OK not in codes and Status.EXISTS not in codes
-        self.replicas = 0 if has_failed else replicas
+        num_held = codes.count(Status.OK) + codes.count(Status.EXISTS)
+        self.replicas = replicas if num_held == len(codes) else 0
 
     @property
     def stored(self) -> int:

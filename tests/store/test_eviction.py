@@ -97,6 +97,7 @@ def test_batch_beyond_the_pool_is_admitted_as_a_leading_run() -> None:
         keys = store.keys(range(1600))
         result = store.put(keys, blocks(range(100), KIB64))
         assert list(result) == [Status.OK] * 60 + [Status.OUT_OF_SPACE] * 40
+        assert result.replicas == 0
         assert store.unpin(pinned) == 68
         assert store.put(keys, blocks(range(100), KIB64)).ok
         assert store.settle()
