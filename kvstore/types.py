@@ -105,7 +105,7 @@ class PutResult(Statuses):
     """The result of a `put`. It acts as a sequence with one `Status` per block.
 
     visible: True if all clients can now find the blocks. It is False if no master is reachable.
-    replicas: how many nodes hold all the blocks after this call.
+    replicas: how many nodes have confirmed each block. It is 0 if any block failed.
     parent_held: normally True. It is False if you skipped a prefix with `skip_blocks`, but the last
         block of that prefix is not cached.
     message: any further details on why the put ran out of space or time.

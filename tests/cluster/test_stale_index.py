@@ -41,6 +41,7 @@ def moved_blocks(folder, num_prefix, replicas):
         link.freeze()
         assert at_old.remove(keys[num_prefix:]) == NUM_MOVED
         yield store, keys, empty.address
+        link.thaw()
 
 
 @pytest.mark.parametrize("num_prefix", [0, 256], ids=["short prefix", "long prefix"])
