@@ -23,6 +23,7 @@ from kvstore.conductor.figures import Figures
 from kvstore.daemon import metrics
 from kvstore.daemon.health import problem
 from kvstore.demand import CAUSES, UNREAD_CAUSES, CurvePoint, LiveCurve, NamespaceDemand, demand_of
+from kvstore.pinning import PinnedMemory
 from kvstore.spec import PartLayout
 from kvstore.store import Watched
 
@@ -32,7 +33,7 @@ REGION = re.compile(
 CHART_TERMS = Path(__file__).parents[1] / "deploy/helm/kvstore/files/sizing.json"
 MIB, GIB, TIB = 1 << 20, 1 << 30, 1 << 40
 # Public calls return these types, which `kvstore` does not export.
-RETURNED = (CurvePoint, LiveCurve, NamespaceDemand, PartLayout, Watched)
+RETURNED = (CurvePoint, LiveCurve, NamespaceDemand, PartLayout, PinnedMemory, Watched)
 # Only the package itself and asyncio use these members, so the reference leaves them out.
 INTERNAL = {
     "BlockSpec": {"root", "canonical", "public_record", "describe", "described"},

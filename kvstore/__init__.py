@@ -52,21 +52,25 @@ from kvstore.errors import (
     StoreClosed,
     ViewsRefused,
 )
+from kvstore.feedback import Feedback
 from kvstore.hit import Hit, Match, Writing
-from kvstore.keys import Keys
+from kvstore.keys import Keys, make_keys
 from kvstore.paged.cache import Drained, PagedCache
 from kvstore.paged.group_cache import GroupCache
 from kvstore.paged.group_match import GroupMatch, PendingMatch
-from kvstore.paged.groups import GroupSpec, KVGroup, Span
+from kvstore.paged.groups import GroupKeys, GroupSpec, KVGroup, Span
 from kvstore.paged.layers import LayerLoad, LayerSave
+from kvstore.pinning import pin_pool, pinned_memory
 from kvstore.spec import BlockSpec
 from kvstore.store import Store, connect, open  # noqa: A004 - `kvstore.open` is the name
 from kvstore.transfer import Transfer
 from kvstore.types import BlockKey, GetResult, Listed, NetworkPath, PutResult, Status, Usage
 
 __version__: str = _core.__version__
+BATCH_BLOCKS_MAX: int = _core.BATCH_BLOCKS_MAX  # One call handles at most this many blocks.
 
 __all__ = [
+    "BATCH_BLOCKS_MAX",
     "AuditFailed",
     "BlockKey",
     "BlockSpec",
@@ -79,9 +83,11 @@ __all__ = [
     "DiskUnavailable",
     "Drained",
     "Explanation",
+    "Feedback",
     "ForkedStore",
     "GetResult",
     "GroupCache",
+    "GroupKeys",
     "GroupMatch",
     "GroupSpec",
     "Hit",
@@ -114,5 +120,8 @@ __all__ = [
     "Writing",
     "__version__",
     "connect",
+    "make_keys",
     "open",
+    "pin_pool",
+    "pinned_memory",
 ]

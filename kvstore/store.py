@@ -25,6 +25,7 @@ from kvstore.arguments import KeysLike, buffers_of, check_skip, fixed_length, re
 from kvstore.config import ConnectOptions, StoreOptions, as_int, parse_seconds, show
 from kvstore.demand import Demand, Explanation, demand_of, other_namespaces
 from kvstore.errors import AuditFailed, InvalidArgument, NodeUnavailable
+from kvstore.feedback import Feedback
 from kvstore.finalize import Finalizer
 from kvstore.hit import Hit, Match, Writing
 from kvstore.keys import Extra, Keys, TokenIds, make_keys
@@ -44,7 +45,6 @@ from kvstore.types import (
     Listed,
     NetworkPath,
     PutResult,
-    Status,
     Usage,
     shown_text,
 )
@@ -357,31 +357,10 @@ class Store:
             self.spec, native, array, skip_blocks, blocks, by_node, on_disk, timeout_ns, bool(found)
         )
 
-    def _count_lookup(self, keys: KeysLike, held: Sequence[bool], *, chain: bool) -> None:
-        """Records a lookup in the hit statistics. `held` says which keys were found.
-
-        Pass `chain=True` if the keys form one prompt. Hits then count only up to the first miss.
-        """
-        array, most = self._resolve(keys)[0], _core.BATCH_BLOCKS_MAX
-        codes = bytes(Status.OK if each else Status.MISS for each in held[:most])
-        self._native.count_lookup(array[:most], codes, chain, were_read=False)
-
-    def _name_prompt(
-        self, keys: KeysLike, skip: int = 0, *, saved: bool = False, needs_tail: bool = False
-    ) -> None:
-        """Reports a prompt's keys to the adaptive eviction policy, without blocking.
-
-        The policy normally learns about prompts from lookups, but some engines look up only part of
-        a prompt.
-
-        saved: True if the engine has appended blocks to an earlier prompt, for example by decoding.
-            The new blocks start at index `skip`.
-        needs_tail: True if a hit needs the prompt's last blocks, as with a sliding window.
-        """
-        array = self._resolve(keys)[0][: _core.BATCH_BLOCKS_MAX]
-        self._native.name_prompt(
-            array[max(0, skip - 1) :] if saved else array, skip, saved, needs_tail
-        )
+    @property
+    def feedback(self) -> Feedback:
+        """Returns the calls by which an engine reports its own hits, failed loads and prompts."""
+        return Feedback(self._native, lambda keys: self._resolve(keys)[0], lambda: self._matcher)
 
     def explain(self, keys: KeysLike, *, ranks: int = 1) -> Explanation:
         """Says where the cached prefix of these keys ends, and why: `print(store.explain(keys))`.
@@ -514,14 +493,16 @@ class Store:
         return self.match_groups_async(keys).wait()
 
     def match_groups_async(
-        self, keys: Keys, *, again: bool = False, gaps: bool = False
+        self, keys: Keys, *, again: bool = False, gaps: bool = False, counts_hit: bool = True
     ) -> PendingMatch:
         """Runs `match_groups` in the background.
 
         again: pass True when you repeat a lookup, so that the statistics count it only once.
         gaps: pass True to keep searching after the first missing block.
+        counts_hit: pass False to report the hit's length yourself, by `Feedback.count_hit`.
         """
-        return self._matcher.start(self._resolve(keys)[0], again=again, gaps=gaps)
+        chain = self._resolve(keys)[0]
+        return self._matcher.start(chain, again=again, gaps=gaps, counts_hit=counts_hit)
 
     @functools.cached_property
     def _matcher(self) -> GroupMatcher:

@@ -174,7 +174,7 @@ def vllm_events(run: Run) -> None:
 
 
 def tier_loads(run: Run, address: str, transport: str, size: int) -> None:
-    from kvstore.integrations.vllm.chunks import Chain, Chunks, Lookups
+    from kvstore.integrations.vllm.tier.chunks import Chain, Chunks, Lookups
 
     count, random = run.scaled(256 * MIB / size), np.random.default_rng(0)
     saved = np.frombuffer(random.bytes(count * size), np.uint8).reshape(count, size)

@@ -17,7 +17,6 @@ from typing import Any, Final
 import numpy as np
 
 import kvstore
-from kvstore import _core
 from kvstore.spec import CHAIN_BYTES
 from kvstore.types import KEY_BYTES
 
@@ -158,7 +157,7 @@ class HostBlocks:
             self._queue_rechecks(self._store.watch([]).changed)
         blocks = list(self._to_recheck)
         keys = np.frombuffer(b"".join(block.keys for block in blocks), np.uint8)
-        keys, step = keys.reshape(-1, KEY_BYTES), _core.BATCH_BLOCKS_MAX
+        keys, step = keys.reshape(-1, KEY_BYTES), kvstore.BATCH_BLOCKS_MAX
         answers = [self._store.watch(keys[at : at + step]) for at in range(0, len(keys) or 1, step)]
         tiers, at = b"".join(answer.tiers.tobytes() for answer in answers), 0
         for block in blocks:

@@ -56,7 +56,7 @@ class KvstoreL2Connector:
         self._require_salt = options.flag("require_salt")
         self._store = connection.connect(spec)
         # Use LRU, because adaptive eviction needs prompt prefixes, which LMCache does not provide.
-        self._store._native.evict_by_lru()
+        self._store.feedback.evict_by_lru()
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, "LMCache's chunks")
         if not self._require_salt:
@@ -87,7 +87,7 @@ class KvstoreL2Connector:
         def look_up(keys: list[str]) -> list[bool]:
             held = self._held(keys)
             # Pass `chain=False`, because the keys may come from different prompts.
-            self._store._count_lookup(keys, held, chain=False)
+            self._store.feedback.count_lookup(keys, held, chain=False)
             return held
 
         return self._submit(self._lookups, look_up, keys)

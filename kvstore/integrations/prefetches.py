@@ -14,7 +14,6 @@ import numpy as np
 import numpy.typing as npt
 
 import kvstore
-from kvstore import _core
 from kvstore.integrations.connection import Throttle
 
 # Prefetches pile up during an outage, so new ones are dropped once 256 are queued.
@@ -40,8 +39,9 @@ class Prefetches:
 
     def _send(self, store: kvstore.Store, keys: npt.NDArray[np.uint8]) -> None:
         try:
-            for first in range(0, len(keys), _core.BATCH_BLOCKS_MAX):
-                store._native.prefetch_later(keys[first : first + _core.BATCH_BLOCKS_MAX])
+            for first in range(0, len(keys), kvstore.BATCH_BLOCKS_MAX):
+                batch = kvstore.Keys(keys[first : first + kvstore.BATCH_BLOCKS_MAX])
+                store.prefetch(batch, wait=False)
         except kvstore.StoreClosed:
             return
         except kvstore.KvstoreError as error:

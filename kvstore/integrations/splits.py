@@ -24,9 +24,8 @@ import numpy as np
 import numpy.typing as npt
 
 import kvstore
-from kvstore import KVGroup, Span
+from kvstore import GroupKeys, KVGroup, Span
 from kvstore.errors import InvalidArgument
-from kvstore.paged.groups import GroupKeys
 
 # Each pipeline-parallel layout needs its own connections and lookups, so allow only a few layouts.
 SPLITS_MAX: Final = 4
@@ -214,7 +213,7 @@ class PendingSplitMatch:
         match = SplitMatch(self.splits, self.keys, [each.wait() for each in self.pending])
         if self.counts:
             self.counts = False
-            self.splits.stores[0]._matcher.count(self.keys[0].array, match)
+            self.splits.stores[0].feedback.count_match(self.keys[0], match)
         return match
 
 

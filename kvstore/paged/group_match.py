@@ -134,13 +134,6 @@ class GroupMatch:
             spans.append(Span(number, first, list(table[first:end]), writers.tolist()))
         return spans
 
-    def _counted_pages(
-        self, tokens: int, tables: Sequence[Sequence[int]], computed: int
-    ) -> Sequence[int]:
-        """Returns the pages that a cache hit fills in the primary KV group, for hit statistics."""
-        size = self._keys.groups[self._keys.primary].block_tokens
-        return tables[self._keys.primary][computed // size : tokens // size]
-
     def __repr__(self) -> str:
         return f"GroupMatch({self.longest()} tokens)"
 
@@ -170,9 +163,7 @@ class GroupMatcher:
         # The server finds the prefix length in the first KV group, so full attention goes first.
         self._order = sorted(range(len(keys.groups)), key=lambda number: number != keys.primary)
 
-    def start(
-        self, chain: KeyArray, *, again: bool, gaps: bool, counts_hit: bool = True
-    ) -> PendingMatch:
+    def start(self, chain: KeyArray, *, again: bool, gaps: bool, counts_hit: bool) -> PendingMatch:
         """Starts a background prefix lookup. Keys after the first BATCH_BLOCKS_MAX are ignored.
 
         The lookup normally updates the hit statistics. With `counts_hit=False`, the caller must do

@@ -123,14 +123,14 @@ def test_for_an_adapter_that_looks_up_in_batches_and_only_to_the_first_miss(pool
     def serve_ids(ids):  # This function imitates the batched lookups of the SGLang backend.
         keys, hits = keys_of(ids), 0
         for first in range(0, len(keys), batch):
-            store._name_prompt(keys[: first + batch], first)
+            store.feedback.name_prompt(keys[: first + batch], first)
             hits += int(np.cumprod(store.exists(keys[first : first + batch])).sum())
             if hits < first + batch:
                 break
         hits = hits and store.get(keys[:hits], np.empty((hits, BLOCK_BYTES), np.uint8)).blocks
         for first in range(hits, len(keys), batch):
             chain = keys[: first + batch]
-            store._name_prompt(chain, first, saved=True)
+            store.feedback.name_prompt(chain, first, saved=True)
             store.put(chain, blocks_of(chain[first:]), skip_blocks=first)
         return hits
 

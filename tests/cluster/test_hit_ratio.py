@@ -137,7 +137,7 @@ def test_a_node_that_only_the_master_reaches_gives_no_hits(tmp_path):
         assert counts(store) == (16, 4, {"unreachable": 16})
         assert store.match_groups(keys).longest() == 0
         assert counts(store) == (32, 8, {"unreachable": 32})
-        store._count_lookup(keys, store.exists(keys).tolist(), chain=True)
+        store.feedback.count_lookup(keys, store.exists(keys).tolist(), chain=True)
         assert counts(store) == (48, 12, {"unreachable": 48})
         stat = json.loads(run("stat", pool.master.address, "--json"))
         assert (stat["hit_ratio"], stat["hits"], stat["requested"]) == (0, 32, 40)
@@ -153,7 +153,7 @@ def test_a_lookup_of_an_adapter_knows_the_tier_and_the_cause(tmp_path):
         keys = keys_of(store, 0)
         until(lambda: store.explain(keys).on_disk == 16)
         remove(store, keys[4:5])
-        store._count_lookup(keys, store.exists(keys).tolist(), chain=False)
+        store.feedback.count_lookup(keys, store.exists(keys).tolist(), chain=False)
         demand = store.demand()
     assert (demand.hit_tokens, demand.missed_tokens["removed"]) == ({"dram": 0, "ssd": 240}, 16)
 

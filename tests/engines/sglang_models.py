@@ -289,7 +289,7 @@ def assert_chains(count, model, **options):
     """Asserts that saves declare every block they store, and `count` lookups cover a hit once."""
     ranks, keys = ranks_of(model, **options), hashes(3)
     assert agreed_hit(ranks, keys) == 0
-    with mock.patch.object(kvstore.Store, "_name_prompt") as named:
+    with mock.patch.object(kvstore.Feedback, "name_prompt") as named:
         for rank in ranks:
             rank.save(keys)
         saved = {name for call in named.call_args_list for name in call.args[0]}

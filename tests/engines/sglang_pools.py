@@ -190,7 +190,7 @@ def check_every_layout_comes_back_into_other_pages():
 
 def check_the_plan_hears_of_lookups_and_saves_under_the_pages_keys():
     keys, made = hashes(4), backend(mha("page_first"))
-    with mock.patch.object(kvstore.Store, "_name_prompt") as named:
+    with mock.patch.object(kvstore.Feedback, "name_prompt") as named:
         made.batch_exists(keys[1:3], HiCacheStorageExtraInfo(keys[:1]))
         save(made, keys[3:], 1, prefix=keys[:3])
     names = made._pools["kv"].names(keys)

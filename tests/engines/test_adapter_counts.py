@@ -55,12 +55,12 @@ def test_the_first_rank_of_sglang_counts_each_page_once():
 
 def test_a_load_that_a_worker_of_vllm_has_failed_is_unread_from_its_first_failed_page():
     run("""
-        from kvstore.integrations.vllm.scheduler import Scheduler
+        from kvstore.integrations.vllm.scheduler.scheduler import Scheduler
         keys = store.keys(range(16 * 20))
         assert store.put(keys, np.zeros((20, 8), np.uint8)).ok
-        match = store.match_groups(keys)
+        assert store.match_groups(keys).longest() == 16 * 20
         def tracked(first, preemptions=0):
-            pages = match._counted_pages(16 * 6, [range(first, first + 9)], 16)
+            pages = range(first + 1, first + 6)
             return Fake(loading=pages, loaded_at=0, request=Fake(num_preemptions=preemptions))
         scheduler = object.__new__(Scheduler)
         scheduler._link = Fake(store=store)

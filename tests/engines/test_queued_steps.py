@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.integrations.vllm.queued_steps import QueuedSteps
+from kvstore.integrations.vllm.worker.queued_steps import QueuedSteps
 
 
 def after_each(steps, count, *, computes=True):

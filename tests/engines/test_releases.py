@@ -67,3 +67,5 @@ def test_a_settings_text_does_not_depend_on_the_order_of_its_parts():
 def test_a_released_module_name_is_the_module_in_the_package(name):
     released = importlib.import_module(f"kvstore.integrations.vllm_{name}")
     assert released is importlib.import_module(f"kvstore.integrations.vllm.{name}")
+    assert released is importlib.import_module(released.__name__)
+    assert released.__name__.startswith("kvstore.integrations.vllm.")

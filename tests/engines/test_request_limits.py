@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.integrations.vllm.limits import read_limits
+from kvstore.integrations.vllm.scheduler.limits import read_limits
 
 
 @pytest.mark.parametrize("params", [None, [], {}, {"max_load_tokens": None, "other": 0}])

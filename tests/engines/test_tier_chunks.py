@@ -9,8 +9,8 @@ from nodes import until
 
 import kvstore
 from kvstore.integrations.connection import Warnings
-from kvstore.integrations.vllm.chunks import Chain, Chunks, Lookups, runs_of
 from kvstore.integrations.vllm.options import read_tier_options
+from kvstore.integrations.vllm.tier.chunks import Chain, Chunks, Lookups, runs_of
 
 ROW_BYTES = 8192
 NAMES = [b"a", b"b", b"c"]

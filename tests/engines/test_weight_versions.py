@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from kvstore.integrations.vllm.versions import WeightVersion
+from kvstore.integrations.vllm.identity.versions import WeightVersion
 
 NAMESPACE = bytes(range(32))
 

@@ -20,7 +20,8 @@ from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 import kvstore
-from kvstore.integrations.vllm import blocks, hooks, internals, settings, variables
+from kvstore.integrations.vllm import blocks, hooks, internals
+from kvstore.integrations.vllm.identity import settings, variables
 from kvstore.integrations.vllm.plan import Plan
 
 PAGES, TOKENS, HEADS, LAYERS = 6, 32, 4, 2
@@ -148,7 +149,7 @@ def refusal(spec):
 
 def tier_refusal(hosts=1, ray=False, hashes="sha256"):
     """Returns the error with which the secondary tier rejects an engine with these settings."""
-    from kvstore.integrations.vllm.tier_spec import check_offloadable
+    from kvstore.integrations.vllm.tier.spec import check_offloadable
 
     config = causal_engine()
     config.parallel_config.configure_mock(nnodes_within_dp=hosts, use_ray=ray)
@@ -162,7 +163,7 @@ def tier_refusal(hosts=1, ray=False, hashes="sha256"):
 
 def tier_chains(ends, window):
     """Returns, for each chain, the end positions of its chunks and how many chunks it saves."""
-    from kvstore.integrations.vllm.tier import _chains_of
+    from kvstore.integrations.vllm.tier.tier import _chains_of
 
     group = SimpleNamespace(
         group_idx=0, tokens_per_chunk=32, hashes_per_chunk=2, sliding_window_size_in_chunks=window
@@ -175,22 +176,22 @@ def tier_chains(ends, window):
 
 def trust_timestamps_after(nanoseconds):
     """Sets how old an adapter file's timestamp must be to be trusted. Returns the old setting."""
-    from kvstore.integrations.vllm import lora_worker
+    from kvstore.integrations.vllm.worker import lora
 
-    before, lora_worker._SETTLED_NS = lora_worker._SETTLED_NS, nanoseconds
+    before, lora._SETTLED_NS = lora._SETTLED_NS, nanoseconds
     return before
 
 
 def adapter_loads():
     """Returns this process's running count of LoRA adapter loads."""
-    from kvstore.integrations.vllm.lora_worker import DIGESTS
+    from kvstore.integrations.vllm.worker.lora import DIGESTS
 
     return next(copy.copy(DIGESTS._numbers))
 
 
 def weights_differ(folder, version=None, **changes):
     """Returns whether these engine arguments change the weights' fingerprint."""
-    from kvstore.integrations.vllm.keys import weights_of
+    from kvstore.integrations.vllm.identity.keys import weights_of
 
     usual = {"model": folder, "skip_tokenizer_init": True, "dtype": "bfloat16"}
     configs = [EngineArgs(**usual | given).create_engine_config() for given in ({}, changes)]
@@ -203,7 +204,7 @@ def keys_of_a_prompt(media=None, tower_lora=False, mask=None):
 
     The prompt has a LoRA adapter, embeddings, and an image in its second block.
     """
-    from kvstore.integrations.vllm.keys import RequestKeys
+    from kvstore.integrations.vllm.identity.keys import RequestKeys
 
     config = SimpleNamespace(
         model_config=SimpleNamespace(multimodal_config=MultiModalConfig(**media or {})),
@@ -264,7 +265,7 @@ def fingerprints(folder, engines):
     A description may set `version`, `load_format`, `environment`, `weights` (a name) and `made_up`
     (the value of a setting unknown to the connector).
     """
-    from kvstore.integrations.vllm.keys import weights_of, with_variables
+    from kvstore.integrations.vllm.identity.keys import weights_of, with_variables
 
     vllm.envs.environment_variables["VLLM_MADE_UP"] = lambda: int(os.getenv("VLLM_MADE_UP", "0"))
     config = EngineArgs(model=folder, skip_tokenizer_init=True).create_engine_config()
@@ -379,7 +380,7 @@ def fake_checkpoint_kernel(exporter, checkpoint, *, raw_qkv, conv_state, cu_seql
 def follow_checkpoints():
     from vllm.model_executor.layers.mamba.checkpoint import MambaPrefillCheckpointExporter
 
-    from kvstore.integrations.vllm.scheduler import Scheduler
+    from kvstore.integrations.vllm.scheduler.scheduler import Scheduler
 
     MambaPrefillCheckpointExporter.export = fake_checkpoint_kernel
     plan = Scheduler.plan

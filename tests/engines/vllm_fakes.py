@@ -26,7 +26,7 @@ def move_to_host(boot_id):
 
 def leave_out_store_events():
     """Makes the engine publish only vLLM's own KV events."""
-    from kvstore.integrations.vllm import scheduler
+    from kvstore.integrations.vllm.scheduler import scheduler
 
     scheduler.HostEvents = lambda *_: None
 
@@ -94,7 +94,7 @@ def simulate_routing_in_the_last_worker():
     """Sets an environment variable in the last worker only, as can happen on another host."""
     from vllm.distributed import get_tp_group
 
-    from kvstore.integrations.vllm.worker import Worker
+    from kvstore.integrations.vllm.worker.worker import Worker
 
     plain = Worker.__init__
 
@@ -133,7 +133,7 @@ def use_the_fake_gpu():
     """
     import vllm_on_fake_gpu as gpu
 
-    from kvstore.integrations.vllm.worker import Worker
+    from kvstore.integrations.vllm.worker.worker import Worker
 
     gpu.move_pages()
     gpu.driver.fake_limit_memory(ctypes.c_uint64(264 << 20), ctypes.c_uint64(16))

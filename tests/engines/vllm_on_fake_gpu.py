@@ -31,7 +31,7 @@ class OnFakeGpu(torch.Tensor):
 
 def move_pages():
     """Makes workers register their pages as fake GPU memory. `worker.pages` keeps the host view."""
-    from kvstore.integrations.vllm.worker import Worker
+    from kvstore.integrations.vllm.worker.worker import Worker
 
     plain = Worker.register
 

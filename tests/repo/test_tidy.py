@@ -47,8 +47,9 @@ PYTHON_FLOORS = [
     ["hit", "transfer", "journal"],
     ["paged", "local"],
     ["ucx"],
-    ["remote"],
+    ["remote", "feedback"],
     ["store"],
+    ["pinning"],
     [""],
     *(["integrations", "daemon"], ["compat", "master"], ["node"], ["conductor"], ["replay"]),
     *(["sim", "qualify"], ["cli"], ["__main__"]),
@@ -82,21 +83,21 @@ VENDOR_HEADERS = {
 
 # Maps each third-party package to the kvstore modules that may import it.
 VENDOR_MODULES = {
-    "numpy": r"types|keys|arguments|store|hit|transfer|paged\.\w+|"
+    "numpy": r"types|keys|arguments|store|feedback|hit|transfer|paged\.\w+|"
     r"(conductor|replay|integrations|qualify)\.[\w.]+|sim\.live_engine",
     "aiohttp": r"conductor\.(serve|endpoint|process|fleet|relay|prompts|dispatch)|"
     r"conductor\.(context|broadcast)",
-    "xxhash": r"keys|journal|integrations\.vllm\.lora_worker",
+    "xxhash": r"keys|journal|integrations\.vllm\.worker\.lora",
     "lmdb": r"journal",
     "etcd3gw": r"master\.etcd_client",
     "torch": r"integrations\.[\w.]+",
-    "vllm": r"integrations\.vllm\.\w+",
+    "vllm": r"integrations\.vllm\.[\w.]+",
     "sglang": r"integrations\.sglang\.(internals|backend)",
     "msgspec": r"integrations\.sglang\.internals",
     "transformers": r"integrations\.transformers\w*",
-    "huggingface_hub": r"integrations\.(vllm\.\w+|sglang\.weights)|replay\.model_files",
+    "huggingface_hub": r"integrations\.(vllm\.identity\.\w+|sglang\.weights)|replay\.model_files",
     "tokenizers": r"replay\.trace\.text",
-    "modelscope": r"integrations\.vllm\.\w+",
+    "modelscope": r"integrations\.vllm\.identity\.\w+",
     "typer": r"cli\.\w+",
     "prometheus_client": r"daemon\.metrics|conductor\.(figures|scrape)",
     "rich": r"cli\.\w+",
@@ -237,6 +238,29 @@ def test_vllms_unstable_modules_stand_in_one_of_ours():
     ]
     # Unstable vLLM modules must be imported lazily, through integrations.vllm.internals.
     assert strays == []
+
+
+def private_names(path: Path) -> Iterator[str]:
+    """Yields the private names that a file imports, or reads from anything but `self`."""
+    for node in ast.walk(tree(path)):
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self":
+            used = [node.attr]
+        elif isinstance(node, ast.Import | ast.ImportFrom):
+            used = re.findall(r"\w+", ast.unparse(node))
+        else:
+            continue
+        yield from (each for each in used if re.match(r"_[a-z]", each, re.IGNORECASE))
+
+
+def test_the_vllm_connector_uses_no_private_name_of_the_library():
+    """Another engine's connector must be able to do all that this one does."""
+    shared = (f"kvstore/integrations/{each}.py" for each in ("splits", "prefetches", "host_blocks"))
+    adapter = files("kvstore/integrations/vllm/**/*.py", *shared)
+    library = [path for path in PRODUCT_PYTHON if not module(path).startswith("integrations")]
+    ours = {word for path in library for word in re.findall(r"\b_\w+", path.read_text())}
+    assert {"_core", "_native", "_matcher"} <= ours
+    used = [f"{name(path)}: {each}" for path in adapter for each in ours & {*private_names(path)}]
+    assert used == []
 
 
 def test_exceptions_stay_in_the_bindings():

@@ -320,7 +320,7 @@ class Objects:
         for first in range(0, len(names), BATCH_MAX):
             some = names[first : first + BATCH_MAX]
             with contextlib.suppress(kvstore.StoreClosed):
-                self.store._count_lookup(some, [False] * len(some), chain=False)
+                self.store.feedback.count_lookup(some, [False] * len(some), chain=False)
 
     def _get(self, names: list[Key], targets: list[Any]) -> kvstore.GetResult:
         """Reads the objects, and records the results in the hit statistics."""

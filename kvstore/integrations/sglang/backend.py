@@ -161,7 +161,7 @@ class KvstoreHiCache(HiCacheStorage):
             prefix = chains.names(extra_info.prefix_keys)[: _CALL_BLOCKS_MAX - 1]
             names = prefix + chains.names(keys[:hits], tails) + chains.names(keys[hits:])
             with contextlib.suppress(StoreClosed):
-                self._store._name_prompt(
+                self._store.feedback.name_prompt(
                     names[:_CALL_BLOCKS_MAX], len(prefix), needs_tail=bool(tails)
                 )
 
@@ -175,7 +175,7 @@ class KvstoreHiCache(HiCacheStorage):
             prefix = extra_info.prefix_keys if tails else extra_info.prefix_keys[-1:]
             names = chains.names([*prefix, *keys], tails)
             with contextlib.suppress(StoreClosed):
-                self._store._name_prompt(names[-_CALL_BLOCKS_MAX:], 1, saved=True)
+                self._store.feedback.name_prompt(names[-_CALL_BLOCKS_MAX:], 1, saved=True)
 
     # ---- put
 
@@ -281,7 +281,9 @@ class KvstoreHiCache(HiCacheStorage):
             pages = next(each for each in pools if each.block_bytes)
             held = [page < hits for page in range(len(keys))]
             with contextlib.suppress(StoreClosed):
-                self._store._count_lookup(pages.names(keys)[:: pages.split], held, chain=True)
+                self._store.feedback.count_lookup(
+                    pages.names(keys)[:: pages.split], held, chain=True
+                )
         return hits
 
     def _held(self, pools: list[Pages], keys: list[str]) -> list[npt.NDArray[np.bool_]] | None:

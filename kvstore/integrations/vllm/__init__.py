@@ -1,4 +1,4 @@
-"""Lets vLLM store KV in kvstore, through a connector (connector.py) or offload tier (tier.py).
+"""Lets vLLM store KV in kvstore, through a connector (connector.py) or offload tier (tier/).
 
 All uses of vLLM beyond its public interface are in internals.py. This module imports vLLM lazily,
 because the plugin loads it into every vLLM process in the environment.

@@ -15,8 +15,8 @@ from kvstore import KVGroup
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.splits import group_name
 from kvstore.integrations.vllm import internals
+from kvstore.integrations.vllm.identity.keys import cache_dtype
 from kvstore.integrations.vllm.internals import Layer
-from kvstore.integrations.vllm.keys import cache_dtype
 
 _WITHOUT: Final = "start this engine without --kv-transfer-config"
 _TIER: Final = "use KvstoreTier with vLLM's own offloading (docs/vllm-tier.md)"

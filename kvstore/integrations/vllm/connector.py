@@ -1,7 +1,7 @@
 """Implements the KV connector that users select with `--kv-transfer-config` (docs/vllm.md).
 
-vLLM creates one `KvstoreConnector` in its scheduler (scheduler.py) and one in each worker
-(worker.py). They communicate only through the messages in plan.py.
+vLLM creates one `KvstoreConnector` in its scheduler (scheduler/) and one in each worker
+(worker/). They communicate only through the messages in plan.py.
 
 1. When a request arrives, the scheduler matches its prefix in the background.
 2. Each step's connector metadata (`Plan`) lists the pages to load and to save.
@@ -13,7 +13,7 @@ worker waits for all transfers that use it.
 With `"load": "sync"`, one step both loads and computes, so it may compute from blocks that failed
 to load. To keep other requests from seeing that KV, the pages stay out of vLLM's prefix cache, and
 are not saved after a failure. With `"layerwise": true`, synchronous loads and all saves proceed
-layer by layer (layers.py).
+layer by layer (worker/layers.py).
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from kvstore.integrations.vllm.hooks import guard_pages, watch_adapters, watch_e
 from kvstore.integrations.vllm.options import read_options
 from kvstore.integrations.vllm.plan import Plan, Report
 from kvstore.integrations.vllm.reports import Metrics, Stats
-from kvstore.integrations.vllm.scheduler import Scheduler
-from kvstore.integrations.vllm.worker import Worker
+from kvstore.integrations.vllm.scheduler.scheduler import Scheduler
+from kvstore.integrations.vllm.worker.worker import Worker
 
 _log = init_logger("vllm.kvstore")
 
@@ -82,7 +82,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         """Tells vLLM that our loads do not wait for the engine steps that are queued on the GPU.
 
         A queued step may still write to a freed page, and so overwrite the KV that we load there.
-        vLLM prevents this by reusing the page only after the step ends (see queued_steps.py).
+        vLLM prevents this by reusing the page only after the step ends (worker/queued_steps.py).
         """
         return bool(self._kv_transfer_config.is_kv_consumer)
 

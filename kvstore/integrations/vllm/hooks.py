@@ -15,11 +15,11 @@ from typing import Any, Protocol
 from vllm.logger import init_logger
 
 from kvstore.integrations.vllm import internals
+from kvstore.integrations.vllm.identity.versions import WeightVersion
 from kvstore.integrations.vllm.internals import Method
-from kvstore.integrations.vllm.lora_worker import DIGESTS
 from kvstore.integrations.vllm.plan import Plan
-from kvstore.integrations.vllm.versions import WeightVersion
-from kvstore.integrations.vllm.worker import Worker
+from kvstore.integrations.vllm.worker.lora import DIGESTS
+from kvstore.integrations.vllm.worker.worker import Worker
 
 _log = init_logger("vllm.kvstore")
 

@@ -201,7 +201,7 @@ def promised_depth(vllm_config: Any) -> int:
     """Returns the maximum number of steps that vLLM can have queued on the GPU.
 
     The special value 0 makes every KV load wait for all queued steps. It is returned if those steps
-    might write to pages that vLLM has already freed (see queued_steps.py).
+    might write to pages that vLLM has already freed (see worker/queued_steps.py).
     """
     if not _since(36):
         return 0

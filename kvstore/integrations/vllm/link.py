@@ -33,11 +33,10 @@ from kvstore.integrations.private_node import PrivateNode
 from kvstore.integrations.splits import HeldGroup, Splits, groups_of_split
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.blocks import storage_summary
-from kvstore.integrations.vllm.keys import media_are_counted, weights_of, with_variables
+from kvstore.integrations.vllm.identity.keys import media_are_counted, weights_of, with_variables
 from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Setup, WorkerGroups
 from kvstore.integrations.weights import model_name
-from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")  # vLLM only shows the output of loggers under "vllm".
 # The scheduler waits at most this many steps for the workers to report their KV groups.
@@ -196,7 +195,7 @@ class Link:
 
         Mamba snapshots are left out, because their number depends on the workload.
         """
-        keys, of_tables = GroupKeys(spec), Counter[int]()
+        keys, of_tables = kvstore.GroupKeys(spec), Counter[int]()
         of_attention = of_all = 0.0
         for number, (table, group) in enumerate(self.groups):
             shard_bytes = group.block_spec(self._ranks).block_bytes
@@ -271,7 +270,7 @@ class Link:
         docs/conductor.md describes the router.
         """
         assert self.store is not None
-        keys = GroupKeys(self.store.spec)
+        keys = kvstore.GroupKeys(self.store.spec)
         numbers = sorted(range(len(keys.groups)), key=lambda number: number != keys.primary)
         groups = [f"{i}:{keys.groups[i].block_tokens}:{keys.own_size(i)}" for i in numbers]
         return {

@@ -14,7 +14,7 @@ from kvstore.integrations.connection import Connection
 from kvstore.integrations.options import CONNECTION_NAMES, AdapterOptions
 from kvstore.integrations.splits import read_splits
 from kvstore.integrations.vllm import internals
-from kvstore.integrations.vllm.versions import read_run
+from kvstore.integrations.vllm.identity.versions import read_run
 
 _log = logging.getLogger("vllm.kvstore")
 # This timeout is short because a request cannot be scheduled until its prefix lookup ends.

@@ -3,7 +3,7 @@
 vLLM's prefix cache identifies an adapter only by name and path. After the adapter's weights change,
 a hit in that cache may return stale KV, and nothing computed from it may be saved.
 
-lora_worker.py is the worker side and describes the protocol. The classes are not thread-safe.
+worker/lora.py is the worker side and describes the protocol. The classes are not thread-safe.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ request with `load_inplace`. The files may have changed each time.
 3. Every step and every KV load compares the current adapter with that answer.
 4. Once they differ, the ticket is outdated, and its request loads and saves nothing more.
 
-lora_scheduler.py is the scheduler side. The classes are not thread-safe.
+scheduler/lora.py is the scheduler side. The classes are not thread-safe.
 """
 
 from __future__ import annotations

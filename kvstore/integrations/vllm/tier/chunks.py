@@ -18,7 +18,6 @@ import numpy as np
 import numpy.typing as npt
 
 import kvstore
-from kvstore import _core
 from kvstore.integrations.connection import Warnings
 from kvstore.keys import text_keys
 
@@ -100,7 +99,7 @@ class Chunks:
         vLLM does not look up the chunks that it has cached itself. From lookups alone, the policy
         would therefore see only part of the prompt.
         """
-        self._store._name_prompt(self._keys([_salted(salt, name) for name in names]))
+        self._store.feedback.name_prompt(self._keys([_salted(salt, name) for name in names]))
 
     def lookup(self, lookups: Lookups, name: bytes) -> bool | None:
         """Returns whether the chunk is stored, or None while the answer is pending.
@@ -115,8 +114,8 @@ class Chunks:
     def flush(self) -> None:
         """Sends the queued lookups of all requests to the store in batches."""
         unasked, self._queued_lookups = self._queued_lookups, []
-        for at in range(0, len(unasked), _core.BATCH_BLOCKS_MAX):
-            batch = unasked[at : at + _core.BATCH_BLOCKS_MAX]
+        for at in range(0, len(unasked), kvstore.BATCH_BLOCKS_MAX):
+            batch = unasked[at : at + kvstore.BATCH_BLOCKS_MAX]
             keys = self._keys([_salted(lookups.salt, name) for lookups, name in batch])
             self._asked.append((batch, keys, self._store.exists_async(keys)))
 
@@ -129,7 +128,7 @@ class Chunks:
             try:
                 answers = transfer.wait().tolist()
                 self._warnings.answered()
-                self._store._count_lookup(keys, answers, chain=False)
+                self._store.feedback.count_lookup(keys, answers, chain=False)
             except kvstore.KvstoreError as error:
                 answers = [False] * len(batch)
                 self._warnings.away(error)

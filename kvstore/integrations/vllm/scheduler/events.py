@@ -23,10 +23,9 @@ import kvstore
 from kvstore.integrations.connection import Throttle
 from kvstore.integrations.host_blocks import DRAM, SSD, Block, HostBlocks
 from kvstore.integrations.vllm import internals
-from kvstore.integrations.vllm.keys import extra_keys
+from kvstore.integrations.vllm.identity.keys import extra_keys
 from kvstore.integrations.vllm.link import Link
 from kvstore.integrations.vllm.plan import Move
-from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")
 _MEDIA: Final = {DRAM: MEDIUM_CPU, SSD: MEDIUM_STORAGE}
@@ -253,7 +252,7 @@ class HostEvents(SaveEvents):
 
     def _work(self) -> None:
         assert self._link.store is not None
-        blocks, keys = HostBlocks(self._link.store), GroupKeys(self._link.store.spec)
+        blocks, keys = HostBlocks(self._link.store), kvstore.GroupKeys(self._link.store.spec)
         warnings = Throttle(3600)
         try:
             while not self._closed:
@@ -266,7 +265,7 @@ class HostEvents(SaveEvents):
             with self._lock:
                 self._closed = True
 
-    def _round(self, blocks: HostBlocks, keys: GroupKeys, warnings: Throttle) -> None:
+    def _round(self, blocks: HostBlocks, keys: kvstore.GroupKeys, warnings: Throttle) -> None:
         with self._lock:
             moved, asked, cleared, outdated = (
                 self._moved,
@@ -300,7 +299,7 @@ class HostEvents(SaveEvents):
             self._done = asked
 
 
-def _blocks_of(moved: _Moved, keys: GroupKeys) -> Iterator[Block]:
+def _blocks_of(moved: _Moved, keys: kvstore.GroupKeys) -> Iterator[Block]:
     """Yields the saved or loaded blocks from last to first.
 
     When `HostBlocks` is full, it forgets blocks in the order in which they were added. The start of

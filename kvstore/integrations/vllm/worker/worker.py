@@ -18,20 +18,17 @@ from vllm.logger import init_logger
 from vllm.platforms import current_platform
 
 import kvstore
-from kvstore import _core
 from kvstore.integrations.connection import Throttle
 from kvstore.integrations.splits import HeldGroup, layers_to_load
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.blocks import describe, layers_by_spec
-from kvstore.integrations.vllm.layers import StepLayers
-from kvstore.integrations.vllm.lora_worker import WorkerAdapters
+from kvstore.integrations.vllm.identity.settings import separating_variables
 from kvstore.integrations.vllm.options import Options
-from kvstore.integrations.vllm.pinning import pin_at_start
 from kvstore.integrations.vllm.plan import Move, Plan, Report, Setup, WorkerGroups
-from kvstore.integrations.vllm.queued_steps import QueuedSteps
 from kvstore.integrations.vllm.reports import PINS, Stats
-from kvstore.integrations.vllm.settings import separating_variables
-from kvstore.paged.groups import GroupKeys
+from kvstore.integrations.vllm.worker.layers import StepLayers
+from kvstore.integrations.vllm.worker.lora import WorkerAdapters
+from kvstore.integrations.vllm.worker.queued_steps import QueuedSteps
 
 _log = init_logger("vllm.kvstore")
 # An idle worker waits at most this long for a load to finish, so that new requests are not delayed.
@@ -107,7 +104,7 @@ class Worker:
         if self._options.private is None and self._groups:
             _show_library_log()
             form = self._groups[0].group.block_spec(get_tp_group().world_size)
-            self._probe = pin_at_start(self._options.connection, form, self._views[0])
+            self._probe = kvstore.pin_pool(form, self._views[0], self._options.connection.probe)
 
     def begin_step(self, plan: Plan) -> None:
         """Applies the step's connector metadata. Must be called before vLLM writes any page."""
@@ -191,7 +188,7 @@ class Worker:
         if not (self._options.layerwise and self._options.sync and loads and self.layers.hooked):
             return False
         assert self._store is not None
-        size = GroupKeys(self._store.spec).own_size(0)
+        size = kvstore.GroupKeys(self._store.spec).own_size(0)
         writers = {writer for move in loads for span in move.spans for writer in span.writers}
         # `own` is true if all blocks were saved with this engine's TP size and pipeline stages.
         own = writers <= {size} and not any(move.others for move in loads)
@@ -345,7 +342,7 @@ class Worker:
         The result also carries the amount of page-locked memory whenever that amount changes.
         """
         stats, self._stats = self._stats, Stats()
-        if (pins := _core.pin_totals()) != self._pins:
+        if (pins := kvstore.pinned_memory()) != self._pins:
             stage, ranks = get_pp_group().rank_in_group, get_tp_group()
             stats.data[PINS] = {str(stage * ranks.world_size + ranks.rank_in_group): list(pins)}
             self._pins = pins

@@ -19,7 +19,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import VLLM_TIER
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.blocks import check_causal, tier_obstacle
-from kvstore.integrations.vllm.keys import (
+from kvstore.integrations.vllm.identity.keys import (
     cache_dtype,
     media_are_counted,
     media_settings,

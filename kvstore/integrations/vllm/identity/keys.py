@@ -12,7 +12,7 @@ from vllm.logger import init_logger
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import VLLM
 from kvstore.integrations.vllm import internals
-from kvstore.integrations.vllm.settings import separating_settings, separating_variables
+from kvstore.integrations.vllm.identity.settings import separating_settings, separating_variables
 from kvstore.integrations.weights import (
     Identity,
     config_facts,

@@ -27,18 +27,22 @@ import kvstore
 from kvstore.integrations.connection import Throttle
 from kvstore.integrations.prefetches import Prefetches
 from kvstore.integrations.splits import SplitMatch
-from kvstore.integrations.vllm import hits, internals
-from kvstore.integrations.vllm.events import HostEvents, SaveEvents
-from kvstore.integrations.vllm.handover import Handover, announcement, read_handover
-from kvstore.integrations.vllm.keys import RequestKeys
-from kvstore.integrations.vllm.limits import Limits, read_limits
+from kvstore.integrations.vllm import internals
+from kvstore.integrations.vllm.identity.keys import RequestKeys
+from kvstore.integrations.vllm.identity.versions import WeightVersion
 from kvstore.integrations.vllm.link import Link
-from kvstore.integrations.vllm.lora_scheduler import Adapter, SchedulerAdapters
 from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Move, Plan, Report
 from kvstore.integrations.vllm.reports import IDENTITY, OTHER_SPLITS, Stats
-from kvstore.integrations.vllm.versions import WeightVersion
-from kvstore.keys import make_keys
+from kvstore.integrations.vllm.scheduler import hits
+from kvstore.integrations.vllm.scheduler.events import HostEvents, SaveEvents
+from kvstore.integrations.vllm.scheduler.handover_params import (
+    Handover,
+    announcement,
+    read_handover,
+)
+from kvstore.integrations.vllm.scheduler.limits import Limits, read_limits
+from kvstore.integrations.vllm.scheduler.lora import Adapter, SchedulerAdapters
 
 _log = init_logger("vllm.kvstore")
 _STALE_S: Final = 1.0  # If a lookup's result is older than this, the store is asked again.
@@ -205,10 +209,10 @@ class Scheduler:
         if self.rules.step < self._unit:
             spec = hits.tail_spec(store.spec, self.rules.step)
             tokens, extra = self._key_inputs(tracked, spec.block_tokens, 0)
-            tracked.tails = make_keys(spec, tokens, salt=self.weights.salt, extra=extra)
+            tracked.tails = kvstore.make_keys(spec, tokens, salt=self.weights.salt, extra=extra)
             tails = hits.match_tails(store, tracked.tails, self._unit)
         if self._link.splits is None:
-            own = store._matcher.start(keys.array, again=again, gaps=False, counts_hit=False)
+            own = store.match_groups_async(keys, again=again, counts_hit=False)
             tracked.pending = hits.PendingHits(own, tails)
         else:
             others = [self._more_keys(other, tracked, None) for other in self._link.others]
@@ -337,7 +341,9 @@ class Scheduler:
                 assert self._link.store is not None
                 most = tracked.request.num_tokens - (not self.rules.is_plain)
                 limit = tracked.limits.load_end(tracked.local, most)
-                keys = tracked.match.shard_keys(tracked.keys, tracked.local, limit)
+                keys = tracked.match.shard_keys(
+                    kvstore.GroupKeys(self._link.store.spec), tracked.keys, tracked.local, limit
+                )
                 self._prefetches.add(self._link.store, keys)
 
     def _take_match(self, tracked: _Tracked, pending: hits.PendingHits) -> None:
@@ -357,7 +363,7 @@ class Scheduler:
             tracked.counted, tracked.on_disk = True, blocks.disk_tokens
             if self._link.splits is None:
                 tokens = tracked.match.longest(limit=num_tokens)
-                store._matcher.count_hit(tracked.keys.array, blocks, tokens)
+                store.feedback.count_hit(tracked.keys, blocks, tokens)
         if tracked.keys:
             self._link.note_match(answered=blocks.answered)
 
@@ -447,7 +453,10 @@ class Scheduler:
             tracked.match.spans(tracked.loaded, of_groups, tracked.local),
             tracked.match.blocks,
         )
-        tracked.loading = blocks._counted_pages(tracked.loaded, of_groups, tracked.local)
+        assert self._link.store is not None
+        primary = kvstore.GroupKeys(self._link.store.spec).primary
+        size = self._link.groups[primary][1].block_tokens
+        tracked.loading = of_groups[primary][tracked.local // size : tracked.loaded // size]
         # The full blocks of this hit came from the store, so they need not be saved again.
         if tracked.loaded % self._unit:
             tracked.saved = max(tracked.saved, tracked.loaded // self._unit * self._unit)
@@ -625,7 +634,9 @@ class Scheduler:
             cached = min(first, tokens)
             loaded = max(0, min(cached, tracked.loaded) - tracked.local)
             # Hits from other connectors are counted as hits in vLLM's own cache.
-            store._native.count_prompts(cached - loaded, loaded, tokens - cached)
+            store.feedback.count_prompt(
+                engine=cached - loaded, loaded=loaded, computed=tokens - cached
+            )
 
     def _distrust_base_requests(self, names: Iterable[str]) -> None:
         """Stops base-model requests from saving KV when they share a batch with a LoRA request.
@@ -818,7 +829,7 @@ class Scheduler:
                 i for i, page in enumerate(tracked.loading) if name in requests or page in pages
             )
             if (first := next(failed, None)) is not None:
-                store._native.count_unread("load_failed", len(tracked.loading) - first)
+                store.feedback.count_failed_load(len(tracked.loading) - first)
                 tracked.loading = ()
 
     def busy(self) -> bool:
@@ -856,7 +867,7 @@ class Scheduler:
         tokens, extra = self._key_inputs(tracked, store.spec.block_tokens, first)
         if not known:
             return store.keys(tokens, salt=self.weights.salt, extra=extra)
-        more = make_keys(store.spec, tokens, extra=extra, parent=bytes(known[first - 1]))
+        more = kvstore.make_keys(store.spec, tokens, extra=extra, parent=bytes(known[first - 1]))
         return kvstore.Keys(
             np.concatenate([known.array, more.array]), known.version, known.namespace_id
         )

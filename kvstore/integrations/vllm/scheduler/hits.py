@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 import kvstore
-from kvstore import Span, _core
+from kvstore import Span
 from kvstore.integrations.splits import PendingSplitMatch
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.blocks import is_plain_attention
@@ -127,7 +127,7 @@ def match_tails(store: kvstore.Store, tails: kvstore.Keys, unit: int) -> kvstore
     """
     # Repeat each key, because a KV group with 4x larger blocks looks at only every 4th key.
     repeats = unit // store.spec.block_tokens
-    last = tails.array[-(_core.BATCH_BLOCKS_MAX // repeats) :]
+    last = tails.array[-(kvstore.BATCH_BLOCKS_MAX // repeats) :]
     keys = kvstore.Keys(last.repeat(repeats, axis=0), tails.version, store.spec.namespace_id)
     return store.match_groups_async(keys, again=True, gaps=True)
 
@@ -212,7 +212,9 @@ class Hits:
                 spans.append(Span(number, end, [pages[end]], [writer]))
         return without_null_pages(spans)
 
-    def shard_keys(self, chain: kvstore.Keys, computed: int, limit: int) -> npt.NDArray[np.uint8]:
+    def shard_keys(
+        self, groups: kvstore.GroupKeys, chain: kvstore.Keys, computed: int, limit: int
+    ) -> npt.NDArray[np.uint8]:
         """Returns the keys to prefetch for the longest hit: one for each shard of a full block."""
         tokens = self.in_blocks(computed=computed, limit=limit)
         # Use dummy page tables, because only the block indexes matter here.
@@ -221,7 +223,7 @@ class Hits:
         for span in self.blocks.spans(tokens, numbers, computed=computed):
             blocks, writers = slice(span.first, span.end), np.array(span.writers)
             for size in set(span.writers):
-                shards = self.blocks._keys.of(chain.array, span.group, range(size), size, blocks)
+                shards = groups.of(chain.array, span.group, range(size), size, blocks)
                 keys.append(shards.swapaxes(0, 1)[writers == size].reshape(-1, shards.shape[2]))
         return np.concatenate(keys)
 

@@ -4,8 +4,8 @@ vLLM copies chunks between the GPU and its CPU tier, and chunks.py copies them b
 and the store.
 
 vLLM identifies a chunk by its block hash and KV group. The namespace adds the model, weights and
-layout (tier_spec.py), and a salt adds the weight version (versions.py). vLLM gives a tier neither
-the engine's configuration nor its requests, so hooks.py supplies them.
+layout (spec.py), and a salt adds the weight version (identity/versions.py). vLLM gives a tier
+neither the engine's configuration nor its requests, so hooks.py supplies them.
 
 After a weight change, vLLM's GPU cache and CPU tier may serve stale KV without notifying the tier.
 Nothing is saved until both have been empty. Only the scheduler's thread may use the tier.
@@ -26,12 +26,12 @@ from kvstore.integrations.capacity import Capacities
 from kvstore.integrations.connection import Warnings
 from kvstore.integrations.releases import VLLM_TIER
 from kvstore.integrations.vllm import internals
-from kvstore.integrations.vllm.chunks import Chain, Chunks, Ended, Lookups, runs_of
 from kvstore.integrations.vllm.hooks import watch_engine, watch_offloading
-from kvstore.integrations.vllm.limits import read_limits
+from kvstore.integrations.vllm.identity.versions import WeightVersion
 from kvstore.integrations.vllm.options import read_tier_options
-from kvstore.integrations.vllm.tier_spec import check_offloadable, spec_of
-from kvstore.integrations.vllm.versions import WeightVersion
+from kvstore.integrations.vllm.scheduler.limits import read_limits
+from kvstore.integrations.vllm.tier.chunks import Chain, Chunks, Ended, Lookups, runs_of
+from kvstore.integrations.vllm.tier.spec import check_offloadable, spec_of
 
 __all__ = ["KvstoreTier"]
 
@@ -99,7 +99,7 @@ class KvstoreTier(_Base):
         self._described = self._options.connection.describe(spec, facts)
         # A hit needs every KV group, so force LRU eviction, which keeps or evicts them together.
         if len(offloading.groups) > 1:
-            store._native.evict_by_lru()
+            store.feedback.evict_by_lru()
         rows = np.asarray(offloading.rows).view(np.uint8)
         self._opened = Chunks(store, rows, self._warnings)
         self._warnings.connected(store, f"{spec.model} in chunks of {spec.block_bytes} bytes")

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from kvstore.integrations.releases import unknown_settings
-from kvstore.integrations.vllm import internals, variables
+from kvstore.integrations.vllm import internals
+from kvstore.integrations.vllm.identity import variables
 
 
 @dataclass(frozen=True, slots=True)
