@@ -34,6 +34,7 @@ nav:
       - Overview: index.md
       - Tutorial: tutorial.md
       - From a pilot to production: production.md
+      - Check that hits change no answer: checking-hits.md
       - What works with what: compatibility.md
   - Guides:
       - Engines:

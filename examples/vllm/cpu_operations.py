@@ -69,6 +69,38 @@ def gumbel_sample_cpu(logits, rows, temperatures, _seeds, _positions, unscaled, 
 
 
 @operation
+def cpu_topk_topp_exact(logits, top_k, top_p):
+    """Masks in place all but each row's `top_k` likeliest tokens, and then all beyond `top_p`."""
+    ranked, order = logits.sort(dim=-1, descending=True)
+    if top_k is not None:
+        lowest = ranked.gather(1, top_k.long().clamp(1, ranked.shape[1]).unsqueeze(1) - 1)
+        ranked.masked_fill_(ranked < lowest, -torch.inf)
+    if top_p is not None:
+        shares, limit = ranked.softmax(dim=-1), top_p.unsqueeze(1)
+        beyond = (shares.cumsum(dim=-1) - shares >= limit) & (limit < 1)
+        beyond[:, 0] = False
+        ranked.masked_fill_(beyond, -torch.inf)
+    logits.scatter_(1, order, ranked)
+
+
+@operation
+def apply_logit_bias_cpu(logits, rows, positions, *tables):
+    """Applies each request's `allowed_token_ids`, `logit_bias` and `min_tokens` in place."""
+    num_allowed, allowed, num_biased, biased, biases, shortest = tables[:6]
+    num_stops, restores, stops = tables[6:9]
+    for scores, row, position in zip(logits, rows.tolist(), positions.tolist(), strict=True):
+        if count := int(num_allowed[row]):
+            kept = scores[tokens := allowed[row, :count].long()]
+            scores.fill_(-torch.inf)[tokens] = kept
+        scores[biased[row, : num_biased[row]].long()] += biases[row, : num_biased[row]]
+        if position + 1 < shortest[row]:
+            kept = scores[tokens := stops[row, : num_stops[row]].long()]
+            scores[tokens] = -torch.inf
+            if restores[row] and scores.isneginf().all():  # A grammar allows only a stop.
+                scores[tokens] = kept
+
+
+@operation
 def post_update_cpu(rows, computed, last, seen, sampled, counts, rejected, starts, tokens, lengths):
     """Appends the sampled tokens, and counts the computed ones."""
     for at, row in enumerate(rows.tolist()):

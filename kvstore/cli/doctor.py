@@ -24,6 +24,7 @@ from rich.text import Text
 import kvstore
 from kvstore import _core
 from kvstore.cli.address import ANY_STORE, optional
+from kvstore.cli.doctor_engines import examine_engines, print_results
 from kvstore.cli.doctor_gpu import examine_gpus
 from kvstore.cli.doctor_memory import Finding, examine_memory
 from kvstore.cli.doctor_paths import nearest_nics, tried_nics, tried_paths
@@ -434,6 +435,28 @@ Report = Annotated[
     Path | None,
     typer.Option(metavar="PATH", help="Where --gpu writes its JSON.", show_default=str(GPU_REPORT)),
 ]
+Engines = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--engine",
+        metavar="URL",
+        help="Check running vLLM or SGLang servers instead; give it once for each. Each one loads "
+        "a prompt that the one before it has computed, and must answer as it does without the hit. "
+        "An engine gets about 45 requests of one token, and at most 150.",
+    ),
+]
+ApiKeyFile = Annotated[
+    Path | None,
+    typer.Option(metavar="PATH", help="The file of the engines' API key; others may not read it."),
+]
+ResetCache = Annotated[
+    bool,
+    typer.Option(
+        "--reset-cache",
+        help="Allow emptying the engine's own prefix cache, which a single --engine needs. vLLM "
+        "must run with VLLM_SERVER_DEV_MODE=1.",
+    ),
+]
 
 
 def doctor_command(
@@ -444,6 +467,9 @@ def doctor_command(
     ranks: Ranks = None,
     gpu: Gpu = False,
     report: Report = None,
+    engine: Engines = None,
+    api_key_file: ApiKeyFile = None,
+    reset_cache: ResetCache = False,
 ) -> None:
     """Check this host's memory, disks, GPUs and transports. Each line says what was found, what it
     means and what to do.
@@ -456,10 +482,26 @@ def doctor_command(
       kvstore doctor --token-file token
       kvstore doctor --connect 10.0.0.5:7400 --token-file token
       kvstore doctor --connect 10.0.0.1:7500 --token-file token    every node of a cluster
+      kvstore doctor --engine http://10.0.0.5:8000 --engine http://10.0.0.6:8000
 
     The exit code is 1 if something is broken. A slow or missing optional feature is only a note.
+    With --engine, the exit code is 0 only if every engine agrees with its cold run.
     """
+    if engine:
+        of_host = {"--connect": connect, "--token-file": token_file, "--dram": dram}
+        others = of_host | {"--ranks": ranks, "--gpu": gpu or None, "--report": report}
+        with exits(as_json=as_json):
+            if unused := [flag for flag, value in others.items() if value is not None]:
+                raise InvalidArgument(f"--engine checks only engines; leave out {unused[0]}")
+            results = examine_engines(engine, api_key_file, may_reset=reset_cache)
+        if as_json:
+            print_json({"engines": [asdict(result) for result in results]})
+        else:
+            print_results(results)
+        raise typer.Exit(EXIT_BROKEN * any(each.verdict != "agrees" for each in results))
     with exits(as_json=as_json):
+        if api_key_file is not None or reset_cache:
+            raise InvalidArgument("--api-key-file and --reset-cache need --engine URL")
         token_file = token_file_for(connect, token_file)
         given = None if token_file is None or connect is None else parse_token(token_file)
         node = None if connect is None else NodeAddress(connect, given or b"")

@@ -14,6 +14,7 @@ from kvstore.cli.doctor_memory import Finding
 # This table maps a link speed in GT/s to its PCIe generation.
 _GENERATIONS: Final = {"2.5": 1, "5": 2, "8": 3, "16": 4, "32": 5, "64": 6}
 # Each GPU needs five checksum threads, at about 10 GB/s each, to keep up with a PCIe 5 link.
+_NVML_SETTINGS_V1: Final = 0x1000014  # NVML puts a structure's version above its size.
 _CHECKERS_MIN: Final = 5
 
 
@@ -72,19 +73,32 @@ def _iommu(devices: Sequence[Path]) -> Finding:
     return Finding("IOMMU", "note", found, "If pins or copies are slow, boot with iommu=pt.")
 
 
+def _is_confidential() -> bool:
+    """Returns whether the GPUs run in a confidential mode. Raises OSError and AttributeError."""
+    nvml = ctypes.CDLL("libnvidia-ml.so.1")
+    if failure := nvml.nvmlInit_v2():
+        raise OSError(failure)
+    # The fields are version, environment, on/off, developer mode, and the mode of several GPUs.
+    # In the Protected PCIe mode of a host with eight GPUs, only the last field is set.
+    settings = (ctypes.c_uint * 5)(_NVML_SETTINGS_V1)
+    ask = getattr(nvml, "nvmlSystemGetConfComputeSettings", None)
+    if ask is not None and not ask(settings):
+        return bool(settings[2] or settings[4])
+    # An older driver has only the state, whose fields are environment, on/off and developer mode.
+    state = (ctypes.c_uint * 3)()
+    if failure := nvml.nvmlSystemGetConfComputeState(state):
+        raise OSError(failure)
+    return bool(state[1])
+
+
 def _confidential_computing() -> Finding:
     about = "confidential computing"
-    # NVML's confidential computing state has three fields: environment, on/off, and developer mode.
-    state = (ctypes.c_uint * 3)()
     try:
-        nvml = ctypes.CDLL("libnvidia-ml.so.1")
-        failure = nvml.nvmlInit_v2() or nvml.nvmlSystemGetConfComputeState(state)
+        confidential = _is_confidential()
     except (OSError, AttributeError) as error:
-        failure = error
-    if failure:
         advice = "Ask nvidia-smi conf-compute -f."
-        return Finding(about, "note", f"NVML does not report it ({failure})", advice)
-    if state[1]:
+        return Finding(about, "note", f"NVML does not report it ({error})", advice)
+    if confidential:
         advice = "The driver encrypts each copy, and pins no pool. Set KVSTORE_GPU_PATH=staged."
         return Finding(about, "note", "on; target: off", advice)
     return Finding(about, "ok", "off")

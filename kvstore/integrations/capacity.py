@@ -86,8 +86,10 @@ class Capacities:
     def __str__(self) -> str:
         store, engine = (round(n / self.token_bytes) for n in (self.store_bytes, self.engine_bytes))
         if not self.store_bytes:
-            return f"the store's size is not known; the engine's own cache holds {engine:,} tokens"
-        return f"the store holds {store:,} tokens, and the engine's own cache {engine:,}"
+            return (
+                f"the store's size is not known; the engine's cache has room for {engine:,} tokens"
+            )
+        return f"the store has room for {store:,} tokens, and the engine's own cache for {engine:,}"
 
     def warning(self, *, private: bool = False) -> str:
         """Returns a warning if the store is smaller than the engine's cache, and "" otherwise."""

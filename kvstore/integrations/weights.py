@@ -9,6 +9,8 @@ A change to only a few small tensors may go unnoticed. Users must then set the "
 from __future__ import annotations
 
 import hashlib
+import json
+import os
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -31,6 +33,12 @@ _SAFETENSORS_LOAD_FORMATS: Final = (
     "fastsafetensors",
     "runai_streamer",
 )
+# These formats read only the files with these names, and ignore the folder's other weights.
+_CHOOSING_LOAD_FORMATS: Final = {
+    "pt": ("*.pt",),
+    "sharded_state": ("model-rank-*", "model-pp-*"),
+    "runai_streamer_sharded": ("model-rank-*", "model-pp-*"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +63,19 @@ def config_facts(name: str, fields: object) -> dict[str, str]:
         return {name: repr(fields)}
     nested = (config_facts(f"{name}.{key}", fields[key]) for key in sorted(fields, key=str))
     return {path: text for facts in nested for path, text in facts.items()}
+
+
+def private_name() -> str:
+    """Returns a name that no other engine has, for weights that nothing else identifies."""
+    return f"unknown weights {os.urandom(16).hex()}"
+
+
+def reads_tokenizer(config: object) -> bool:
+    """Returns whether a model with this configuration computes other KV with another tokenizer.
+
+    Engram layers build a lookup table from the tokenizer.
+    """
+    return "engram" in str(config)
 
 
 def model_name(named: str) -> str:
@@ -99,8 +120,30 @@ def identity_of(
     return Identity(digest.hexdigest()[:32], facts)
 
 
+def choice_facts(load_format: str, folder: Path) -> list[tuple[str, str]]:
+    """Returns what to hash if the folder has several sets of weights, and this format reads another
+    one than "auto" does.
+    """
+    patterns = _CHOOSING_LOAD_FORMATS.get(load_format, ("*",))
+    usual = [*folder.glob("*.safetensors"), *folder.glob("pytorch_model*.bin")]
+    if all(any(map(path.match, patterns)) for path in usual):
+        return []
+    return [("--load-format", f"only {patterns[0]}")]
+
+
+def _shards_in_subfolders(folder: Path) -> list[Path]:
+    """Returns the weight files that the checkpoint's index lists outside its top folder."""
+    try:
+        names = json.loads((folder / "model.safetensors.index.json").read_bytes())["weight_map"]
+        paths = {folder / name for name in names.values()}
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        return []  # An engine cannot follow a missing or damaged index either.
+    return sorted(path for path in paths if path.parent != folder and path.is_file())
+
+
 def _weight_files(folder: Path, load_format: str | None) -> list[Path]:
     files = sorted(path for path in folder.iterdir() if path.suffix in _SUFFIXES)
+    files += _shards_in_subfolders(folder)
     if load_format is not None:
         files = [path for path in files if not _TRAINER_STATE_FILES.fullmatch(path.name)]
     if load_format in _SAFETENSORS_LOAD_FORMATS and any(

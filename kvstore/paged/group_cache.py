@@ -96,6 +96,11 @@ class _GroupPages:
     def bands(self) -> list[Band]:
         return bands_of(self._block_spec, self._views, self._part_bytes)
 
+    def copies(self, numbers: Numbers) -> _core.Buffers:
+        """Returns buffers that hold a copy of these pages. REQUIRES: they are in host memory."""
+        copied = [[array[numbers] for array in arrays] for arrays in self._views]
+        return describe_pages(self._block_spec, copied).buffers(np.arange(len(numbers)), False)
+
     def shares(self, writers: int) -> list[_ShardRead]:
         """Returns what this rank must read to load a block that was saved at TP size `writers`. For
         example, rank 0 of 2 reads the KV heads that ranks 0 and 1 of 4 have saved.
@@ -203,12 +208,16 @@ class GroupCache(PageTransfers):
         tag: Hashable,
         timeout: float | None = None,
         node: str = "",
+        growing: bool = False,
     ) -> int:
         """Starts saving the pages listed in `spans`. Returns how many blocks this worker saves.
 
         `keys` must cover the prompt from its first block. Earlier blocks are marked as recently
         used if a hit on this prefix needs them. If several ranks hold identical KV, only the first
         rank stores it.
+
+        Pass `growing=True` if the engine will append tokens to one of the pages during the save.
+        Pages in host memory are then copied first, since a change would break their checksums.
 
         See `PagedCache.save` for `node`. Raises InvalidArgument and BufferBusy.
         """
@@ -218,6 +227,10 @@ class GroupCache(PageTransfers):
             self._checked_buffers(tag, self._held[of].pages, pages, loads=False)
             for of, pages, _ in puts
         ]
+        for at, (of, pages, _) in enumerate(puts if growing else ()):
+            if not self._held[of].pages.on_gpu:
+                memory[at].release()
+                memory[at] = self._held[of].copies(pages)
         for (_, numbers, row), buffers in zip(puts, memory, strict=True):
             self._start_save(tag, numbers, buffers, (row, version, []), timeout, node)
         if not puts:

@@ -1,1 +1,1 @@
-"""The measurements of `kvstore doctor --gpu`, which cli/doctor_gpu.py runs and evaluates."""
+"""The measurements of `kvstore doctor --gpu` and `--engine`, which cli/ runs and prints."""

@@ -4,7 +4,7 @@ from pool import Pool
 from vllm_engine import RELEASE
 
 # These tests need the KV cache kinds and the internals of vLLM 0.36 or later.
-NEED_0_36 = ("test_vllm_kinds.py", "test_vllm_fake_gpu.py")
+NEED_0_36 = ("test_vllm_kinds.py", "test_vllm_fake_gpu.py", "test_vllm_seeded.py")
 
 
 def pytest_collection_modifyitems(config, items):

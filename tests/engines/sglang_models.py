@@ -8,6 +8,7 @@ calls the backend. The GPU pool is a mock, and the ranks run one after the other
 """
 
 import hashlib
+import os
 import statistics
 import sys
 import threading
@@ -283,6 +284,26 @@ def check_ranks_that_split_an_indexers_layers_are_kept_apart():
         move = PoolTransfer("indexer", slots(1), keys=hashes(1))
         assert first.batch_set_v2([move]) == {"indexer": [True]}
         assert second.batch_get_v2([move]) == {"indexer": [not splits]}
+
+
+def check_an_indexers_keys_follow_the_settings_that_rotate_them():
+    def served():
+        return backend(mla("page_first"), {"indexer": indexer()})
+
+    keys, writer = hashes(1), served()
+    move = PoolTransfer("indexer", slots(1), keys=keys)
+    assert writer.batch_set_v1(keys, slots(1)) == writer.batch_set_v2([move])["indexer"] == [True]
+    for variables, arguments, pages in (
+        ({"SGLANG_DSA_FUSE_TOPK": "0"}, {"dsa_topk_backend": "torch"}, 1),
+        ({"SGLANG_DISABLE_DSA_INDEXER_FUSION": "1"}, {}, 0),
+        ({"SGLANG_USE_AITER": "1"}, {}, 0),
+        ({}, {"enable_dsa_fused_indexer": True}, 0),
+    ):
+        serving(**arguments)
+        with mock.patch.dict(os.environ, variables):
+            reader = served()
+        assert reader.batch_exists(keys) == 1, "the latents must keep their keys"
+        assert reader.batch_exists_v2(keys, [move]).kv_hit_pages == pages, (variables, arguments)
 
 
 def assert_chains(count, model, **options):

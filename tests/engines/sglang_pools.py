@@ -120,13 +120,13 @@ def mamba(dtype=torch.float32):
     return scrambled(pool, pool.temporal_buffer, *pool.conv_buffer)
 
 
-def backend(pool, others=None, address=None, extra=None, **ranks):
+def backend(pool, others=None, address=None, extra=None, model_name="served", **ranks):
     config = HiCacheStorageConfig(
         **{"tp_rank": 0, "tp_size": 1, "pp_rank": 0, "pp_size": 1, "attn_cp_rank": 0}
         | {"attn_cp_size": 1, "is_mla_model": isinstance(pool, MLATokenToKVPoolHost), **ranks},
         enable_storage_metrics=False,
         is_page_first_layout=pool.layout == "page_first",
-        model_name="served",
+        model_name=model_name,
         extra_config={
             "backend_name": "kvstore",
             "module_path": "kvstore.integrations.sglang",
@@ -169,7 +169,7 @@ def check_a_store_that_is_smaller_than_the_host_pool_gets_a_warning():
         backend(pool)
         log.warning.assert_not_called()
         backend(pool, tp_size=8192)
-    assert f"the engine's own cache {pool.size:,}." in log.warning.call_args.args[-1]
+    assert f"the engine's own cache for {pool.size:,}." in log.warning.call_args.args[-1]
     assert "--dram" in log.warning.call_args.args[-1]
 
 
@@ -345,10 +345,16 @@ def check_keys_follow_the_weight_files_and_the_settings():
     serving(model_path=str(folder))
     (folder / "model.safetensors").write_bytes(b"trained")
     assert not backend(pool, extra={}).exists(keys[0])
-    for from_others in ({"load_format": "remote_instance"}, {"weight_cache_mode": "client"}):
+    for from_others in (
+        {"load_format": "remote_instance"},
+        {"load_format": "private"},
+        {"weight_cache_mode": "client"},
+        {"load_format": "sharded_state", "model_loader_extra_config": '{"pattern": "a/{rank}"}'},
+    ):
         serving(model_path=str(folder), **from_others)
-        assert "reads no weight files" in refusal(pool, extra={})
-        backend(pool, extra={"weights": "step 7"})
+        for extra, shares in (({}, False), ({"weights": "step 7"}, True)):
+            save(backend(pool, extra=extra), keys, 1)
+            assert backend(pool, extra=extra).exists(keys[0]) == shares, from_others
 
 
 def check_later_releases_ignore_unloaded_files_and_explain_names_them():
@@ -454,6 +460,42 @@ def check_variables_separate_if_they_may_change_the_kv():
             mock.patch.dict(os.environ, SGLANG_DSA_PREFILL_DENSE_ATTN_KV_LEN_THRESHOLD=threshold),
         ):
             assert backend(pool).exists(keys[0]) == shares, threshold
+
+
+def check_only_quantised_pages_follow_the_gpu_the_real_dtype_and_the_backend():
+    def tags(pool, gpu="NVIDIA 9.0", dtype="float8_e4m3fn", **arguments):
+        serving(**arguments)
+        with mock.patch("kvstore.integrations.sglang.weights.gpu", return_value=gpu):
+            return backend(pool, model_name=f"served-dtype_{dtype}")._pools["kv"].tags
+
+    quantised, plain = mha("page_first", dtype=torch.uint8), [mha("page_first"), mla("page_first")]
+    assert tags(quantised) == tags(quantised, port=1)
+    for other in (
+        {"gpu": "AMD gfx942"},
+        {"dtype": "float8_e4m3fnuz"},
+        {"attention_backend": "fa3"},
+    ):
+        model = SimpleNamespace(hf_config=transformers.LlamaConfig())
+        with mock.patch("sglang.srt.runtime_context.process_model_config", return_value=model):
+            assert tags(quantised) != tags(quantised, **other), other
+            assert [tags(pool) for pool in plain] == [tags(pool, **other) for pool in plain], other
+    assert backend(plain[0], {PoolName.MAMBA: mamba()})._pools["mamba"].coding == []
+
+
+def check_the_gpus_vendor_and_architecture_are_read_from_torch():
+    about = SimpleNamespace(major=9, minor=4, gcnArchName="gfx942:sramecc+:xnack-")
+    assert internals.gpu() == "cpu"
+    with (
+        mock.patch.multiple(
+            torch.accelerator,
+            is_available=lambda: True,
+            current_accelerator=lambda: torch.device("cuda"),
+        ),
+        mock.patch.multiple(torch.cuda, current_device=int, get_device_properties=lambda _: about),
+    ):
+        assert internals.gpu() == "NVIDIA 9.4"
+        with mock.patch.object(torch.version, "hip", "7.0"):
+            assert internals.gpu() == "AMD gfx942"
 
 
 def check_ranks_of_an_mla_model_with_a_drafts_heads_are_kept_apart():

@@ -55,19 +55,22 @@ def test_the_first_rank_of_sglang_counts_each_page_once():
 
 def test_a_load_that_a_worker_of_vllm_has_failed_is_unread_from_its_first_failed_page():
     run("""
-        from kvstore.integrations.vllm.scheduler.scheduler import Scheduler
+        from kvstore.integrations.vllm.scheduler.loads import Loads
+        from kvstore.integrations.vllm.scheduler.tracked import Load, Tracked
         keys = store.keys(range(16 * 20))
         assert store.put(keys, np.zeros((20, 8), np.uint8)).ok
         assert store.match_groups(keys).longest() == 16 * 20
-        def tracked(first, preemptions=0):
-            pages = range(first + 1, first + 6)
-            return Fake(loading=pages, loaded_at=0, request=Fake(num_preemptions=preemptions))
-        scheduler = object.__new__(Scheduler)
-        scheduler._link = Fake(store=store)
-        scheduler._tracked = {"a": tracked(0), "b": tracked(10), "preempted": tracked(0, 1)}
+        def tracked(name, first, preemptions=0):
+            request = Fake(request_id=name, num_preemptions=preemptions)
+            load = Load(at=0, is_whole=True, pages=range(first + 1, first + 6))
+            return Tracked(request, None, None, 0.0, False, load=load)
+        loads = object.__new__(Loads)
+        loads._link = Fake(opened=store)
+        unfinished = [tracked("a", 0), tracked("b", 10), tracked("preempted", 0, 1)]
         for _ in range(2):
-            scheduler.on_failed_loads(set(), {4})
+            loads.on_failures(unfinished, set(), {4})
         assert counts() == [20, 0, 2], counts()
-        scheduler.on_failed_loads({"b"}, set())
+        assert [each.load.is_whole for each in unfinished] == [False, True, True]
+        loads.on_failures(unfinished, {"b"}, set())
         assert counts() == [20, 0, 7], counts()
     """)

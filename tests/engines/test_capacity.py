@@ -73,7 +73,7 @@ def test_a_pool_that_must_have_huge_pages_is_sized_by_them(tmp_path):
 
 def test_only_a_store_that_is_known_to_be_smaller_gets_a_warning():
     small, equal, absent = (Capacities(gib * GIB, 400 * GIB, 320 << 10) for gib in (4, 400, 0))
-    assert "holds 13,107 tokens, and the engine's own cache 1,310,720" in small.warning()
+    assert "for 13,107 tokens, and the engine's own cache for 1,310,720" in small.warning()
     assert "--dram 800GiB" in small.warning()
     assert '"dram": "800GiB"' in small.warning(private=True)
     assert equal.warning() == absent.warning() == ""

@@ -4,6 +4,7 @@ examples/sglang/serve_cpu.py.
 
 import json
 import os
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -12,8 +13,10 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
+from builders import write_private
 from engine_routes import assert_classified
 from nodes import NodeProcess, until
+from page_writers import Source
 from peers import (
     AS_MOONCAKE,
     ENGINES,
@@ -26,6 +29,9 @@ from peers import (
 from ports import free_port
 from vllm_engine import MIB, Engine, prompts, usage
 from vllm_servers import conducted, metric
+
+from kvstore.cli.doctor_engines import examine_engines
+from kvstore.integrations.sglang import settings, variables, writers
 
 pytestmark = NEEDS_PEERS
 PYTHON = ENGINES / "vllm/bin/python"  # SGLang needs the packages of the vLLM environment.
@@ -178,6 +184,25 @@ def test_a_server_starts_before_its_node_and_never_mixes_weights(tmp_path, model
             assert written["tokens"] != tuned["tokens"]
 
 
+def test_the_doctor_finds_that_servers_agree_unless_other_weights_have_their_name(
+    tmp_path, node, models
+):
+    name, extra = ours(node.address)
+    backend = name, extra | {"weights": "one name"}
+    tuned = shutil.copytree(models[1], tmp_path / Path(models[0]).name)
+    key = write_private(tmp_path / "key", KEY)
+    with ExitStack() as stack:
+        servers = [
+            stack.enter_context(Server(tmp_path, model, backend, f"--admin-api-key={KEY}"))
+            for model in (models[0], models[0], tuned)
+        ]
+        urls = [server.ready().url for server in servers]
+        results = examine_engines(urls, key, may_reset=False)
+        results += examine_engines(urls[:1], key, may_reset=True)
+    print(*results, sep="\n")
+    assert [result.verdict for result in results] == ["differs", "agrees", "differs", "agrees"]
+
+
 def test_an_adapter_that_is_trained_again_misses_after_a_restart(tmp_path, node, models):
     folder, (asked,), answers = tmp_path / "sql", prompts(300), []
     name, extra = ours(node.address)
@@ -247,7 +272,7 @@ def test_the_backend_moves_the_pages_of_sglangs_host_pools(tmp_path, sglang):
         )
         said = output_of(PYTHON, script, node.address, tmp_path, environment=environment)
     print(said)
-    assert said.endswith("all 21 checks passed\n")
+    assert said.endswith("all 23 checks passed\n")
 
 
 @pytest.mark.ci
@@ -257,7 +282,7 @@ def test_the_backend_moves_the_host_pools_of_sparse_and_context_parallel_models(
         environment_with(tmp_path, "sglang"),
     )
     said = output_of(PYTHON, script, node.address, environment=environment)
-    assert said.endswith("all 8 checks passed\n")
+    assert said.endswith("all 9 checks passed\n")
 
 
 @pytest.mark.parametrize("model", ["sparse", "deepseek_v4", "latents_and_states"])
@@ -291,6 +316,17 @@ def test_a_server_whose_host_pool_is_only_a_buffer_hits_what_left_its_gpu(
         warm = server.generate(asked)
         assert (cold["cached"], warm["cached"], warm["tokens"]) == (0, 288, cold["tokens"])
         until(lambda: metric(server.url, "sglang:prefetch_pgs_sum") == 18)
+
+
+@pytest.mark.ci
+def test_a_setting_that_an_indexer_or_kv_writer_reads_separates_or_has_a_reason():
+    read = Source(ENGINES / SGLANG / "sglang").words()
+    assert "SGLANG_DISABLE_DSA_INDEXER_FUSION" in read["indexer"]
+    assert "SGLANG_ENABLE_ASYNC_ASSERT" in read["writer"]
+    shared = (settings.NEUTRAL | variables.NEUTRAL) - {*" ".join(writers.HARMLESS.values()).split()}
+    # A KV writer also writes plain pages, which OF_CODED_PAGES does not separate.
+    for kind, names in (("indexer", shared - writers.OF_CODED_PAGES), ("writer", shared)):
+        assert {name: read[kind][name] for name in names & read[kind].keys()} == {}
 
 
 @pytest.mark.ci

@@ -62,6 +62,36 @@ def test_a_context_parallel_writer_shares_only_with_its_like(rig, large_node):
     assert rig("shared_with", "DeepSeek-V3, DCP 2", large_node.address, readers) == [0, 0, 1024]
 
 
+@pytest.mark.parametrize(
+    ("name", "options", "shares"),
+    [
+        ("Qwen3", {}, True),
+        ("Qwen3", {"kv_cache_dtype": "fp8"}, False),
+        ("Qwen3, nvfp4", {}, False),
+        *(pytest.param(x, {}, True, marks=pytest.mark.long) for x in ("DeepSeek-V3", "Qwen3.5")),
+        *(
+            pytest.param(name, {}, False, marks=pytest.mark.long)
+            for name in ("MiniMax-M3", "DeepSeek-V3.2", "made up")
+        ),
+    ],
+)
+def test_only_coded_pages_are_kept_apart_between_gpus(rig, large_node, name, options, shares):
+    """The rig stays on a B200, so the backends and layouts are equal, and only the GPU differs."""
+    other, same = rig("shared_between_gpus", name, large_node.address, options)
+    assert same > 0
+    assert other == same * shares
+
+
+def test_a_batch_invariant_engine_gets_no_hits_that_could_change_its_answers(rig, large_node):
+    def hit(backend):
+        invariant = {"VLLM_BATCH_INVARIANT": "1"}
+        return rig(
+            "own_hit", "Qwen3", large_node.address, invariant, {"attention_backend": backend}
+        )
+
+    assert [hit("FLASHINFER"), hit("TRITON_ATTN")] == [0, 1024]
+
+
 def test_plan_counts_the_bytes_that_eight_ranks_store_of_four_heads(rig, large_node, tmp_path):
     (tmp_path / "config.json").write_text(json.dumps(CASES["Qwen3"].shape))
     planned = model_bytes(ModelFiles(str(tmp_path))).token_bytes
@@ -76,8 +106,7 @@ def test_a_made_up_kind_gives_a_cold_runs_logits(tmp_path, node):
     with engine() as reader:
         warm = reader.generate(asked, logits=True)
         assert (
-            "as opaque pages under vLLM's rule for AttentionSpec under MadeUpManager"
-            in reader.log()
+            "opaque pages under vLLM's rule for AttentionSpec under MadeUpManager" in reader.log()
         )
     assert (cold["cached"], warm["cached"]) == ([0], [288])
     assert_same(warm, cold)
@@ -104,3 +133,18 @@ def test_a_hit_ends_inside_a_block_as_in_vllms_own_cache(tmp_path, node):
     assert_same(handed, own[0])
     # The bound is loose because a cold run in bfloat16 rounds differently.
     assert logits_differ_by(handed, salted) < 1
+
+
+def test_a_page_that_grows_is_saved_as_it_was_and_not_beyond_a_limit(tmp_path, node):
+    options = {"model": "qwen3-next", "block_size": 128, "prefix_match_unit": 32}
+    asked, secret = prompts(500, 500)
+    with Engine(tmp_path, node.address, extra={"transport": "tcp"}, **options) as engine:
+        engine.tamper(fault="change_growing_page", target=node.pid)
+        cold = engine.generate([asked], logits=True)
+        engine.generate([secret], params={"max_offload_tokens": 480})
+        engine.settle()
+        warm, limited = (engine.generate([x], logits=True, reset=True) for x in (asked, secret))
+        assert "a growing page was changed" in engine.log()
+    assert warm["cached"] == [480]
+    assert limited["cached"][0] <= 384
+    assert logits_differ_by(warm, cold) < 1

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from engine_routes import assert_classified
+from page_writers import Source
 from vllm_engine import (
     HAS_TIER,
     NEEDS_VLLM,
@@ -20,6 +21,8 @@ from vllm_engine import (
     logits_differ_by,
     prompts,
 )
+
+from kvstore.integrations.vllm.identity import settings, variables
 
 pytestmark = NEEDS_VLLM
 ADVICE = r"; install vLLM 0\.3[12] to 0\.36, or a kvstore that is tested with yours"
@@ -36,6 +39,18 @@ def test_every_setting_of_this_release_is_classified(tmp_path):
         assert python.check(function="unlisted_settings") == []
 
 
+def test_a_setting_that_an_indexer_or_kv_writer_reads_separates_or_has_a_reason():
+    (package,) = Path(PYTHON).parents[1].glob("lib/*/site-packages/vllm")
+    found = Source(package).words()
+    assert "VLLM_SPARSE_INDEXER_MAX_LOGITS_MB" in found["indexer"]
+    assert "reshape_and_cache_flash" in found["writer"]
+    read = found["indexer"] | found["writer"]
+    lists = [f"{each.inert} {each.tested} {each.reasoned}" for each in settings.SETTINGS.values()]
+    shared = variables.NEUTRAL.union(" ".join(lists).split())
+    shared -= {*" ".join(settings.READ_BY_WRITERS.values()).split()}
+    assert {name: read[name] for name in shared & read.keys()} == {}
+
+
 def test_a_made_up_setting_or_version_gets_another_namespace(tmp_path):
     engines = [{}, {"made_up": 0}, {"made_up": 1}, {"made_up": 2}]
     engines += [{"version": "0.98.0"}, {"version": "0.99.0"}]
@@ -47,13 +62,19 @@ def test_a_made_up_setting_or_version_gets_another_namespace(tmp_path):
     assert len(set(others)) == len(others)
 
 
-def test_weights_from_another_process_need_a_name(tmp_path):
+def test_weights_that_may_come_from_elsewhere_are_shared_only_under_a_name(tmp_path):
+    names = ("ipc_cache", "model_share", "modelexpress", "tensorizer", "npcache", "of_a_plugin")
+    unknown = [{"load_format": name} for name in names]
+    unknown.append({"load_format": "sharded_state", "loader": {"pattern": "tuned/{rank}-{part}"}})
+    unknown.append({"load_format": "safetensors", "replaced_by_a_plugin": True})
+    known = [{}, {"load_format": "safetensors"}, {"loader": {"num_threads": 2}}]
     with Engine(tmp_path, model=None) as python:
         check = partial(python.check, function="fingerprints", folder=python.make(model="llama"))
-        for name in ("ipc_cache", "model_share", "modelexpress"):
-            with pytest.raises(EngineFailed, match=f"{name} takes the weights from another"):
-                check(engines=[{"load_format": name}])
-            assert check(engines=[{"load_format": name, "weights": "step 7"}])
+        assert len(set(check(engines=known))) == 1
+        assert "shares no KV" not in python.log()
+        assert len(set(check(engines=[{}, *unknown, *unknown]))) == 1 + 2 * len(unknown)
+        assert 'Until the option "weights" names them, this engine shares no KV' in python.log()
+        assert len(set(check(engines=[each | {"weights": "7"} for each in [{}, *unknown]]))) == 1
 
 
 @pytest.mark.parametrize(

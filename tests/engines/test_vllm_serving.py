@@ -6,6 +6,7 @@ import hashlib
 import json
 import os
 import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -13,14 +14,17 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from http.client import IncompleteRead
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import Request, urlopen
 
+import numpy as np
 import pytest
 from builders import same_package
+from command import run_process
 from nodes import until
 from peers import Program, environment_with
 from ports import free_port
@@ -108,6 +112,31 @@ def test_a_private_node_that_dies_is_started_again(tmp_path, sockets):
     assert not list(sockets.glob("kvstore/*"))
 
 
+def test_the_first_log_line_has_a_command_that_shows_the_private_node(tmp_path):
+    with Engine(tmp_path, kv_transfer_config=connector(dram="64MiB")) as engine:
+        engine.generate(prompts(300))
+        engine.settle()
+        line = next(line for line in engine.log().splitlines() if "kvstore caches" in line)
+        program, *words = shlex.split(line.partition("To watch it, run: ")[2])
+        shown = run_process(*words, "--json")
+    assert "native format" in line
+    assert "(transport shm); the store has room for 16,384 tokens" in line
+    assert (program, shown.returncode) == ("kvstore", 0)
+    assert '"commits": 9' in shown.stdout
+
+
+def test_the_cpu_build_of_vllm_samples_within_the_limits_of_a_request(tmp_path):
+    with Engine(tmp_path) as engine:
+        (asked,) = prompts(20)
+        sample = partial(engine.sample, prompt=asked)
+        (best,), ranked = sample(top_k=1), engine.generate([asked], tokens=1, logits=True)
+        likeliest = np.argsort(ranked["logits"][0][0])[::-1].tolist()
+        assert [best] == sample(top_p=1e-6) == likeliest[:1]
+        assert {best} < set(sample(top_k=3, top_p=0.999)) <= set(likeliest[:3])
+        assert sample(allowed_token_ids=[5, 6], logit_bias={6: 100}) == [6]
+        assert best not in sample(top_k=1, min_tokens=1, stop_token_ids=[best])
+
+
 def test_without_an_address_the_environment_names_the_store(tmp_path, node):
     options = {"kv_transfer_config": connector(), "environment": {"KVSTORE_ADDRESS": node.address}}
     with Engine(tmp_path, model="gemma3", **options) as engine:
@@ -115,7 +144,7 @@ def test_without_an_address_the_environment_names_the_store(tmp_path, node):
         ours = [line for line in engine.log().splitlines() if "[link.py:" in line]
     assert usage(node).slots == 27
     assert "caches gemma3 (KV groups: 2 window of 64 tokens, 1 full; blocks of 32 tokens" in ours[0]
-    assert f"in {node.address} (transport shm); the store holds" in ours[0]
+    assert f"at {node.address} (transport shm); the store has room" in ours[0]
 
 
 def test_it_works_beside_another_connector(tmp_path, node):

@@ -1,5 +1,6 @@
 """Tests that settings and environment variables prevent KV sharing only if they affect the KV."""
 
+import json
 import shutil
 from functools import partial
 
@@ -98,6 +99,15 @@ def test_another_implementation_than_the_default_separates(tmp_path):
         assert not differs(folder=llama, attention_config={"use_prefill_query_quantization": True})
         assert differs(folder=llama, kernel_config={"moe_backend": "flashinfer_moe_ep_cutedsl"})
         assert not differs(folder=llama, kernel_config={"moe_backend": "triton"})
+
+
+def test_another_tokenizer_separates_only_a_model_that_builds_a_table_from_it(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        llama, other = python.make(model="llama"), python.make(model="llama-tuned")
+        config = shutil.copytree(llama, tmp_path / "llama") / "config.json"
+        config.write_text(json.dumps(json.loads(config.read_text()) | {"engram_layer_ids": [1]}))
+        differs = partial(python.check, function="weights_differ", tokenizer=other)
+        assert [differs(folder=each) for each in (llama, str(config.parent))] == [False, True]
 
 
 def test_later_releases_ignore_unloaded_files_and_the_spelling_of_a_dtype(tmp_path):

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore import BlockSpec
 from kvstore.demand import facts_spec, facts_text, read_facts
-from kvstore.integrations.weights import model_name
+from kvstore.integrations.weights import choice_facts, fingerprint, model_name
 
 HUB = "/cache/hub/models--distilbert--distilgpt2/snapshots"
 
@@ -20,6 +20,25 @@ def test_one_model_has_one_name_wherever_it_lies(named: str) -> None:
 def test_a_model_that_is_given_as_a_dot_has_its_folders_name(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert model_name(".") == model_name("./") == tmp_path.name
+
+
+def test_shards_that_the_index_lists_in_a_subfolder_count(tmp_path) -> None:
+    (tmp_path / "tensors").mkdir()
+    (tmp_path / "training_args.bin").write_bytes(b"not loaded")
+    index, found = '{"weight_map": {"w": "tensors/1.safetensors"}}', set()
+    (tmp_path / "model.safetensors.index.json").write_text(index)
+    for weights in (b"base", b"tuned"):
+        (tmp_path / "tensors/1.safetensors").write_bytes(weights)
+        found.add(fingerprint(tmp_path))
+    assert len(found) == 2
+
+
+def test_a_loader_counts_only_if_it_passes_over_the_usual_weights(tmp_path) -> None:
+    (tmp_path / "model-rank-0-part-0.safetensors").touch()
+    assert choice_facts("sharded_state", tmp_path) == []
+    (tmp_path / "model.safetensors").touch()
+    assert choice_facts("auto", tmp_path) == choice_facts("safetensors", tmp_path) == []
+    assert [] != choice_facts("sharded_state", tmp_path) != choice_facts("pt", tmp_path) != []
 
 
 def test_of_too_many_files_the_last_are_named_together() -> None:

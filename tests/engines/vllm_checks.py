@@ -15,6 +15,7 @@ import torch
 import vllm
 from vllm import EngineArgs
 from vllm.config import MultiModalConfig
+from vllm.model_executor import model_loader
 from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.kv_cache_layout import KVCacheLayout
@@ -89,7 +90,7 @@ def gpu_pages(spec, layout, kernel_block):
         compilation_config=SimpleNamespace(static_forward_context=dict.fromkeys(names, backend)),
     )
     (form,) = internals.layers_of(caches_of(spec))
-    with mock.patch.object(blocks, "current_platform", GPU):
+    with mock.patch.multiple(blocks, current_platform=GPU, gpu_facts=lambda: ["cuda 9.0"]):
         group, views = blocks.describe(config, form, dict(zip(names, layers, strict=True)), PAGES)
     return kvstore.GroupSpec("test", groups=[group]), views, layers
 
@@ -262,8 +263,8 @@ def unlisted_settings():
 def fingerprints(folder, engines):
     """Returns the weights' fingerprint for each engine description in `engines`.
 
-    A description may set `version`, `load_format`, `environment`, `weights` (a name) and `made_up`
-    (the value of a setting unknown to the connector).
+    A description may set `version`, `load_format`, `environment`, `weights` (a name), `loader` (its
+    options), `replaced_by_a_plugin` and `made_up` (a setting that the connector does not know).
     """
     from kvstore.integrations.vllm.identity.keys import weights_of, with_variables
 
@@ -276,11 +277,14 @@ def fingerprints(folder, engines):
     for engine in engines:
         config.cache_config = copy.copy(usual)
         config.load_config.load_format = engine.get("load_format", "auto")
+        config.load_config.model_loader_extra_config = engine.get("loader", {})
+        plugins = {engine["load_format"]: Plan} if "replaced_by_a_plugin" in engine else {}
         if "made_up" in engine:
             config.cache_config.__class__, config.cache_config.made_up = newer, engine["made_up"]
         with (
             mock.patch.object(vllm, "__version__", engine.get("version", vllm.__version__)),
             mock.patch.dict(os.environ, engine.get("environment", {})),
+            mock.patch.dict(model_loader._LOAD_FORMAT_TO_MODEL_LOADER, plugins),
         ):
             found.append(with_variables(weights_of(config, engine.get("weights", ""))).fingerprint)
     return found

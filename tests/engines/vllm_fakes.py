@@ -106,6 +106,29 @@ def simulate_routing_in_the_last_worker():
     Worker.__init__ = with_variable
 
 
+def swap_two_layers_in_loads():
+    """Makes every load put the first two layers' KV into each other's pages."""
+    from kvstore.integrations.vllm.worker import Worker
+
+    plain = Worker.load
+
+    def load(worker, loads):
+        plain(worker, loads)
+        for pages in (move.pages() for move in loads):
+            worker.fence(pages)
+            for first, second in zip(*worker._views[0][:2], strict=True):
+                first[pages], second[pages] = second[pages], first[pages]
+
+    Worker.load = load
+
+
+def ignore_the_implementation():
+    """Takes out the guard that keeps engines with another --model-impl apart."""
+    from kvstore.integrations.vllm import internals
+
+    internals.other_implementation = lambda _: ""
+
+
 def make_up_a_kind():
     """Gives every attention layer a KV cache manager of a type that the connector does not know."""
     from vllm.model_executor.layers.attention import Attention

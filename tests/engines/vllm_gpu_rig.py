@@ -54,7 +54,7 @@ class BusyEngine(rig.Engine):
     def step(self):
         self.runners = self.runners or [self.runner_of(rank) for rank in self.ranks]
         for tracked in self.scheduler.connector._scheduler._tracked.values():
-            while tracked.pending and not tracked.pending.done():
+            while tracked.lookup.pending and not tracked.lookup.pending.done():
                 # Wait here, as a real match takes less than a step and can time out.
                 time.sleep(0.001)
         self.queue.append(self.launch(self.scheduler.schedule()))

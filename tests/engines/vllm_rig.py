@@ -19,7 +19,7 @@ import time
 import traceback
 import zlib
 from pathlib import Path
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from unittest import mock
 
 import vllm_as_cuda as cuda  # The CUDA fakes must be imported before vLLM.
@@ -52,7 +52,7 @@ from vllm.v1.worker.gpu import attn_utils
 from vllm.v1.worker.utils import AttentionGroup
 from vllm_shapes import CASES
 
-from kvstore.integrations.vllm import KvstoreConnector
+from kvstore.integrations.vllm import KvstoreConnector, internals
 from kvstore.paged.groups import GroupKeys
 
 os.environ["VLLM_ENABLE_GEMM_RS"] = "0"
@@ -149,9 +149,11 @@ class Rank:
             name: group_kernel_blocks(view, caches.num_blocks).view(torch.uint8).numpy()
             for name, view in views.items()
         }
-        self.connector = KvstoreConnector(config, KVConnectorRole.WORKER, caches)
-        self.connector.register_kv_caches(views)
-        self.connector.on_kv_cache_ready()
+        self.connector = None
+        if config.kv_transfer_config:
+            self.connector = KvstoreConnector(config, KVConnectorRole.WORKER, caches)
+            self.connector.register_kv_caches(views)
+            self.connector.on_kv_cache_ready()
 
     def allocate(self, size):
         self.memory.append(mmap.mmap(-1, size, mmap.MAP_PRIVATE))
@@ -159,7 +161,9 @@ class Rank:
 
 
 class Engine:
-    """A scheduler and eight ranks in one process."""
+    """A scheduler and eight ranks in one process. Without an address, it has no connector."""
+
+    extra = MappingProxyType({})  # These are further options of the connector.
 
     def __init__(self, case, address):
         self.case, self.lose_a_block, self.count, self.prefixes = case, False, 0, {}
@@ -175,6 +179,7 @@ class Engine:
         transfer |= {"kv_connector_module_path": "kvstore.integrations.vllm"}
         transfer |= {"kv_load_failure_policy": "recompute"}
         patient = {"timeout_s": 60, "draft": "draft"} if case.draft else {"timeout_s": 60}
+        transfer["kv_connector_extra_config"] = {"address": address, **patient, **self.extra}
         self.config = config = EngineArgs(
             model=folder_with(case.shape, self.folder.name, "model"),
             **{"max_model_len": 4096, "max_num_batched_tokens": 2048, "max_num_seqs": 4} | options,
@@ -184,8 +189,7 @@ class Engine:
             enforce_eager=True,
             enable_prefix_caching=True,
             distributed_executor_backend="mp",
-            kv_transfer_config=transfer
-            | {"kv_connector_extra_config": {"address": address} | patient},
+            kv_transfer_config=transfer if address else None,
         ).create_engine_config()
         cuda.join_groups(RANKS, config.parallel_config.decode_context_parallel_size)
         with set_current_vllm_config(config):
@@ -246,7 +250,9 @@ class Engine:
                 memory.madvise(mmap.MADV_DONTNEED)
 
     def step(self):
-        step = self.scheduler.schedule()
+        self.execute(self.scheduler.schedule())
+
+    def execute(self, step):
         plan, names = step.kv_connector_metadata, list(step.num_scheduled_tokens)
         if plan.loads and self.lose_a_block:
             self.remove_last_block(plan.loads[0])
@@ -274,7 +280,7 @@ class Engine:
                     req_ids=names, sampled_token_ids=sampled, kv_connector_output=told
                 )
             )
-        self.scheduler.update_from_output(step, self.outputs.aggregate(outputs))
+        return self.scheduler.update_from_output(step, self.outputs.aggregate(outputs))
 
     def work_of(self, step, name):
         request = self.scheduler.requests[name]
@@ -432,6 +438,27 @@ def shared_with(case, address, others):
     writer = Engine(case, address)
     writer.ask(prompt := prompts_for(writer)["first"])
     return [Engine(case._replace(options=options), address).ask(prompt) for options in others]
+
+
+def shared_between_gpus(case, address, options):
+    """Saves a prompt on one kind of GPU. Returns the hits on another kind, and on the same."""
+
+    def hit(capability):
+        with mock.patch.object(internals, "device_capability", return_value=capability):
+            engine = Engine(case._replace(options=case.options | options), address)
+        return engine.ask(prompts_for(engine)["first"])
+
+    hit("10.0")
+    return [hit("9.0"), hit("10.0")]
+
+
+def own_hit(case, address, variables, options):
+    """Returns the hit of a prompt that this engine has just computed, and forgotten."""
+    os.environ.update(variables)
+    engine = Engine(case._replace(options=options), address)
+    engine.ask(prompt := prompts_for(engine)["first"])
+    engine.forget()
+    return engine.ask(prompt)
 
 
 def saved_bytes(case, address, tokens):

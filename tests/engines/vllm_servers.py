@@ -34,14 +34,25 @@ class Server:
     """`vllm serve`, forked like an `Engine`. `options` are its flags, as in max_num_seqs=4."""
 
     def __init__(
-        self, folder, model, address, extra, core=None, boot_id=None, variables=(), **options
+        self,
+        folder,
+        model,
+        address,
+        extra,
+        core=None,
+        boot_id=None,
+        variables=(),
+        prepare=None,
+        **options,
     ):
         self._pipelined = options.get("pipeline_parallel_size", 1) > 1
         # The pipeline warm-up uses a route that only development mode has.
         environment = {"VLLM_SERVER_DEV_MODE": "1"} if self._pipelined else {}
         # With this variable set, data-parallel replicas may share a CPU socket.
         environment["VLLM_CPU_SIM_MULTI_NUMA"] = "0"
-        self._process = Engine(folder, model=None, environment=environment | dict(variables))
+        self._process = Engine(
+            folder, model=None, prepare=prepare, environment=environment | dict(variables)
+        )
         self.pid = self._process.pid
         if boot_id:
             self._process.check(module="vllm_fakes", function="move_to_host", boot_id=boot_id)

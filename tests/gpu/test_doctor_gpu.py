@@ -167,6 +167,15 @@ def test_a_mock_of_torch_is_timed_alone_and_beside_transfers(monkeypatch):
     assert torch.distributed.all_reduce.call_count == torch.cuda.CUDAGraph().replay.call_count > 0
 
 
+@pytest.mark.parametrize(("field", "found"), [(1, "off"), (4, "on; target: off")])
+def test_the_protected_pcie_mode_counts_as_confidential(tmp_path, monkeypatch, field, found):
+    nvml = SimpleNamespace(nvmlInit_v2=int, nvmlSystemGetConfComputeState=lambda _: 0)
+    nvml.nvmlSystemGetConfComputeSettings = lambda settings: settings.__setitem__(field, 1)
+    monkeypatch.setattr(ctypes, "CDLL", lambda _: nvml)
+    findings = {each.about: each.found for each in examine_links([], str(tmp_path))}
+    assert findings["confidential computing"] == found
+
+
 def test_narrow_links_shared_uplinks_an_iommu_and_encryption_are_named(tmp_path, monkeypatch):
     bus_ids = [f"0000:1{number}:00.0" for number in range(3)]
     (links := tmp_path / "sys/bus/pci/devices").mkdir(parents=True)

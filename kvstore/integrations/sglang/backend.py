@@ -114,6 +114,8 @@ class KvstoreHiCache(HiCacheStorage):
             splits = config.should_split_heads and host_pool_name == PoolName.KV
             split = config.tp_lcm_size // config.tp_size if splits else 1
             self._pools[name] = Pages(name, host_pool, config, split=split)
+        if (coding := self._pools[name].coding) and config.tp_rank == 0:
+            _log.info("kvstore shares the pool %s only with servers of %s", name, ", ".join(coding))
         # Ask nodes of older releases to use LRU. Their adaptive policy supports only one KV pool.
         if len(self._pools) > 1:
             self._store._native.evict_by_lru(before_wire=4)

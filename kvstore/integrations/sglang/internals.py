@@ -10,12 +10,20 @@ import contextlib
 import functools
 import gc
 import hashlib
+import re
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from kvstore.errors import InvalidArgument
+from kvstore.integrations.sglang.settings import is_harmless_loader_config
 from kvstore.integrations.sglang.versions import SGLANG, is_oldest
+
+# These load formats are known to read the weight files in the model's folder.
+_FOLDER_FORMATS: Final = (
+    *("auto", "safetensors", "fastsafetensors", "instanttensor", "runai_streamer", "mistral"),
+    *("pt", "sharded_state", "layered", "bitsandbytes", "flash_rl"),
+)
 
 
 def sglang_version() -> str:
@@ -47,7 +55,7 @@ class Weights:
     # `sources` holds the (path, revision) of the model, and of its draft model if there is one.
     sources: list[tuple[str, str | None]]
     download_dir: str | None
-    # Holds the flag, if any, that makes SGLang skip the weight files, like "--load-format dummy".
+    # Holds the flag, if any, with which SGLang may read other weights than the folder's files.
     unread_because: str
     context_length: int | None
     load_format: str
@@ -71,13 +79,17 @@ def served_weights() -> Weights:
     if not SGLANG.is_literal(sglang_version()):
         values["dtype"] = {"half": "float16", "float": "float32"}.get(model.dtype, model.dtype)
         # Treat the KV cache dtypes "bf16" and "auto" as equal, so that such servers can share KV.
-        # KV of different dtypes is never mixed up, because block names include the actual dtype.
+        # Block names include the dtype that SGLang has resolved (see pages.py).
         if model.kv_cache_dtype in ("bf16", "bfloat16"):
             values["kv_cache_dtype"] = "auto"
     settings = {f"--{name.replace('_', '-')}": str(value) for name, value in values.items()}
     unread = "--weight-cache-mode client" if model.weight_cache_mode == "client" else ""
-    if model.load_format in ("dummy", "remote_instance"):
+    if model.load_format not in _FOLDER_FORMATS:
         unread = f"--load-format {model.load_format}"
+    elif len(sources) > 1 and draft.speculative_draft_load_format not in (None, *_FOLDER_FORMATS):
+        unread = f"--speculative-draft-load-format {draft.speculative_draft_load_format}"
+    elif not is_harmless_loader_config(model.model_loader_extra_config):
+        unread = "--model-loader-extra-config"
     return Weights(
         sources, model.download_dir, unread, model.context_length, model.load_format, settings
     )
@@ -256,6 +268,8 @@ class PoolFacts:
 
     # `formats` describes how a page's bytes are arranged. Its `repr` is hashed into block names.
     formats: tuple[object, ...]
+    # If true, the pages are quantised, an indexer's, or of an unknown kind (see writers.py).
+    coded: bool
     page_tokens: int  # `page_tokens` is the number of tokens per page, across all ranks.
     replicated: bool  # If true, tensor-parallel ranks hold identical bytes for the same tokens.
     splits_tokens: bool  # If true, the tokens are split among ranks (decode context parallelism).
@@ -265,6 +279,42 @@ class PoolFacts:
 def cached_tokens(pool: Any) -> int:
     """Returns the capacity in tokens of SGLang's host pool or GPU pool, whichever is larger."""
     return int(max(pool.size, getattr(pool, "device_capacity_tokens", 0)))
+
+
+def resolved_dtype(config: Any) -> str:
+    """Returns the KV dtype that SGLang has resolved, such as "float8_e4m3fnuz".
+
+    A pool stores every fp8 type as uint8, but SGLang appends the real one to the model's name. The
+    oldest release does not, and gives "". The GPU and --kv-cache-dtype then determine the type.
+    """
+    found = re.search(r"dtype_(\w+)$", config.model_name or "")
+    return found[1] if found else ""
+
+
+def gpu() -> str:
+    """Returns the vendor and architecture of this rank's GPU, or "cpu"."""
+    import torch
+
+    if not torch.accelerator.is_available():
+        return "cpu"
+    kind = torch.accelerator.current_accelerator()
+    if kind.type != "cuda":
+        return f"{kind.type} {torch.get_device_module(kind).get_device_name()}"
+    about = torch.cuda.get_device_properties(torch.cuda.current_device())
+    if torch.version.hip:
+        return f"AMD {about.gcnArchName.partition(':')[0]}"
+    return f"NVIDIA {about.major}.{about.minor}"
+
+
+def _is_plain(pool: Any) -> bool:
+    """Returns whether a host pool holds unquantised heads, latents or recurrent states."""
+    from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
+    from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
+    from sglang.srt.mem_cache.pool_host.mla import MLATokenToKVPoolHost
+
+    if isinstance(pool, MambaPoolHost):
+        return bool(min(pool.dtype.itemsize, pool.temporal_dtype.itemsize) > 1)
+    return isinstance(pool, MHATokenToKVPoolHost | MLATokenToKVPoolHost) and pool.dtype.itemsize > 1
 
 
 def pool_facts(pool: Any, config: Any) -> PoolFacts:
@@ -294,6 +344,7 @@ def pool_facts(pool: Any, config: Any) -> PoolFacts:
             str(own(MambaPoolHost, "temporal_dtype", "")),
             [str(each.buffers.layout) for each in own(MHATokenToKVPoolHost, "_buffer_infos", ())],
         ),
+        coded=not _is_plain(pool),
         page_tokens=pool.storage_page_span if indexes else page_tokens,
         replicated=replicated and not sharded,
         splits_tokens=not (indexes and pool.storage_pages_per_key == config.dcp_size),

@@ -2,7 +2,8 @@
 
 A block's name is its pool's tag plus SGLang's page hash. The tag is a hash of everything in this
 process that determines the page's bytes: pool, layout, dtype, sizes, layers and the rank's shard.
-Any thread may use this module.
+For a coded page (see writers.py), it also covers the GPU and the settings of its kernels. Any
+thread may use this module.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import torch
 
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.sglang.internals import pool_facts
+from kvstore.integrations.sglang.weights import coded_page_facts
 
 TAG_DIGITS: Final = 24
 
@@ -43,6 +45,9 @@ class Pages:
         self._num_pieces = len(sizes) // split
         self.block_bytes = int(sum(sizes)) // split
         self._by_page = self._view() if pool.layout == "layer_first" and self.block_bytes else None
+        coded = self.block_bytes and (facts.coded or "index" in name)
+        # Only servers that agree in these facts share the pool's pages.
+        self.coding = coded_page_facts(config) if coded else []
         # Context-parallel ranks that hold identical MLA data use the same block names.
         alike = facts.replicated and config.dcp_size == 1 and not facts.splits_layers
         context_shard = None if alike else (config.attn_cp_rank, config.attn_cp_size)
@@ -53,6 +58,7 @@ class Pages:
             *(config.pp_rank, config.pp_size),
             *(getattr(pool, "start_layer", None), getattr(pool, "end_layer", None)),
             context_shard,
+            *self.coding,
         )
 
         def tags_of(rank: int, dcp_rank: int) -> list[str]:

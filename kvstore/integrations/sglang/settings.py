@@ -2,7 +2,7 @@
 
 An argument that is in neither KEYED nor NEUTRAL, including an unknown one, is hashed into the
 namespace unless it has its default value. A test fails if an argument is missing from all of KEYED,
-NEUTRAL and SEPARATING.
+NEUTRAL and SEPARATING. writers.py lists the neutral ones that still separate some kinds of pages.
 """
 
 from __future__ import annotations
@@ -11,11 +11,24 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from kvstore.integrations.weights import reads_tokenizer
+
 _ACTIVATION_DTYPES: Final = (
     "deepep_dispatcher_output_dtype",
     "flashinfer_a2a_dispatch_type",
     "flashinfer_mxfp4_moe_precision",
 )
+_THREAD_OPTIONS: Final = frozenset(("enable_multithread_load", "num_threads"))
+_STREAMER_OPTIONS: Final = frozenset(("concurrency", "distributed", "memory_limit"))
+
+
+def _option_names(given: Any) -> set[str]:
+    return set(json.loads(given) if given and isinstance(given, str) else given or ())
+
+
+def is_harmless_loader_config(given: Any) -> bool:
+    """Returns whether this --model-loader-extra-config has no option that could name weights."""
+    return _option_names(given) <= _THREAD_OPTIONS | _STREAMER_OPTIONS
 
 
 def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
@@ -24,10 +37,9 @@ def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
     It checks only arguments for which the value matters. For example, `load_format` affects the KV
     only if the chosen format quantises the weights.
     """
-    loader = values.get("model_loader_extra_config") or {}
-    loader = json.loads(loader) if isinstance(loader, str) else loader
+    loader = values.get("model_loader_extra_config")
     neutral = {
-        "model_loader_extra_config": set(loader) <= {"enable_multithread_load", "num_threads"},
+        "model_loader_extra_config": _option_names(loader) <= _THREAD_OPTIONS,
         "ep_dispatch_algorithm": values.get("ep_dispatch_algorithm") in ("static", "dynamic", "lp"),
         "model_impl": str(values.get("model_impl")).lower() in ("auto", "sglang"),
         # These two load formats change the KV, because they quantise the weights.
@@ -59,8 +71,7 @@ def separating_by_model(
     backends = set(filter(values.get, ("attention_backend", "prefill_attention_backend")))
     if backends and "gemma" in model()["model_type"] and model().get("vision_config"):
         found |= backends
-    # Engram layers build a lookup table from the tokenizer, so another tokenizer changes the KV.
-    if values["tokenizer_path"] not in (None, values["model_path"]) and "engram" in str(model()):
+    if values["tokenizer_path"] not in (None, values["model_path"]) and reads_tokenizer(model()):
         found.add("tokenizer_path")
     return found
 
@@ -294,7 +305,7 @@ _ROUNDING_ONLY: Final = _names(
     triton_attention_split_tile_size
     """,
     # These arguments select the attention kernel.
-    # Kernels may use different page formats. That is safe, as the format is part of a block's name.
+    # Where a kernel decides on a page's format, writers.py puts it into the block's name.
     # For Gemma with images, the attention kernel changes the KV (see `separating_by_model`).
     """
     attention_backend decode_attention_backend device dsa_decode_backend

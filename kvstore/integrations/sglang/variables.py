@@ -1,7 +1,8 @@
 """Classifies the environment variables of the tested SGLang releases by their effect on the KV.
 
 A variable that is not in NEUTRAL, including an unknown one, is hashed into the namespace unless it
-has its default value. A test fails if a declared variable is in neither list.
+has its default value. A test fails if a declared variable is in neither list. writers.py lists the
+neutral ones that still separate some kinds of pages.
 """
 
 from __future__ import annotations

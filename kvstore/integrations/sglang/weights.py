@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import logging
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import unknown_settings
 from kvstore.integrations.sglang.internals import (
     Weights,
     arguments,
+    gpu,
     lora_facts,
     model_fields,
+    resolved_dtype,
     served_weights,
     sglang_version,
     updates,
@@ -27,7 +29,15 @@ from kvstore.integrations.sglang.settings import (
 )
 from kvstore.integrations.sglang.variables import NEUTRAL as NEUTRAL_VARIABLES
 from kvstore.integrations.sglang.versions import SGLANG
-from kvstore.integrations.weights import Identity, identity_of, model_name, setting_facts
+from kvstore.integrations.sglang.writers import BACKENDS, OF_CODED_PAGES
+from kvstore.integrations.weights import (
+    Identity,
+    choice_facts,
+    identity_of,
+    model_name,
+    private_name,
+    setting_facts,
+)
 
 _log = logging.getLogger("kvstore.sglang")
 _ADVICE: Final = 'name the weights yourself, by "weights" in the backend\'s extra config'
@@ -53,7 +63,12 @@ def identify(named: str) -> tuple[str, Identity]:
     elif updates():
         raise InvalidArgument(f"the weights have been updated since the start; {_ADVICE}")
     elif weights.unread_because:
-        raise InvalidArgument(f"{weights.unread_because} reads no weight files; {_ADVICE}")
+        _log.warning(
+            "with %s, the weights may not be those in the model's folder. Until the option "
+            '"weights" names them, this server shares no KV',
+            weights.unread_because,
+        )
+        more.append(('the option "weights"', private_name()))
     else:
         for role, (path, revision) in zip(roles, weights.sources, strict=False):
             files, config = _identify_files(_folder(path, revision, weights.download_dir), weights)
@@ -65,6 +80,16 @@ def identify(named: str) -> tuple[str, Identity]:
     more += [(f"--lora-paths ({number})", text) for number, text in enumerate(lora_facts())]
     found = identity_of(None, more + of_server)
     return model_name(weights.sources[0][0]), Identity(found.fingerprint, found.facts | details)
+
+
+def coded_page_facts(config: Any) -> list[str]:
+    """Returns what decides on the bytes of a coded page (see writers.py), beyond its sizes."""
+    values, defaults = arguments()
+    of_variables, usual = variables(())
+    given = {name: x for name, x in (values | of_variables).items() if name in OF_CODED_PAGES}
+    backends = sorted({str(values[name]) for name in BACKENDS if values[name]})
+    settings = unknown_settings(given, defaults | usual, known=())
+    return [gpu(), *filter(None, [resolved_dtype(config)]), *backends, *settings]
 
 
 def generation() -> tuple[int, str]:
@@ -92,7 +117,8 @@ def _identify_files(folder: Path, weights: Weights) -> tuple[Identity, str]:
     """Returns the fingerprint of the weight files, and the text of config.json."""
     load_format = None if SGLANG.is_literal(sglang_version()) else weights.load_format
     try:
-        return identity_of(folder, (), load_format), (folder / "config.json").read_text()
+        choice = choice_facts(weights.load_format, folder)
+        return identity_of(folder, choice, load_format), (folder / "config.json").read_text()
     except (InvalidArgument, OSError):
         raise InvalidArgument(f"{folder} lacks config.json or weight files; {_ADVICE}") from None
 

@@ -16,6 +16,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.integrations.splits import group_name
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.identity.keys import cache_dtype
+from kvstore.integrations.vllm.identity.pages import gpu_facts, is_coded
 from kvstore.integrations.vllm.internals import Layer
 
 _WITHOUT: Final = "start this engine without --kv-transfer-config"
@@ -132,10 +133,10 @@ def storage_summary(vllm_config: Any, kv_cache_config: Any) -> str:
     opaque = sorted({each.name for each in internals.layers_of(kv_cache_config) if each.foreign})
     if internals.context_facts(vllm_config):
         opaque.append("context parallelism")
-    summary = "stored by kvstore's rules"
+    summary = "native format"
     if opaque:
         summary = (
-            f"stored as opaque pages under vLLM's rule for {', '.join(opaque)}, so only engines "
+            f"opaque pages under vLLM's rule for {', '.join(opaque)}, so only engines "
             "with the same backend, layout and division among ranks share them"
         )
     if skipped := sum(map(internals.is_skipped, kv_cache_config.kv_cache_groups)):
@@ -208,6 +209,16 @@ def describe(
     return KVGroup(kind, name=group_name(list(layers)), shards=shards, **form), views
 
 
+def host_facts(vllm_config: Any, each: Layer, layer: str, group: KVGroup) -> list[str]:
+    """Returns `name=value` for what a group's bytes depend on, but its layout does not name.
+
+    Heads in fp8 have no layout of their own, so that other tensor-parallel sizes can read them.
+    """
+    if group.layout or not is_coded(vllm_config, each, layer) or not (facts := gpu_facts()):
+        return []
+    return [f"kind of GPU={', '.join(facts)}"]
+
+
 def _copies(
     spec: Any, layers: Iterable[str], replicas: Callable[[], dict[tuple[str, int], int]]
 ) -> int:
@@ -266,6 +277,8 @@ def _opaque_layout(vllm_config: Any, each: Layer, layer: str, view: torch.Tensor
     """
     device, spec = current_platform.device_type, each.spec
     facts: list[object] = [device, *internals.context_facts(vllm_config)]
+    if coded := is_coded(vllm_config, each, layer):
+        facts += gpu_facts()
     if current_platform.is_cpu():
         facts += [torch.backends.cpu.get_cpu_capability(), torch.cpu._is_amx_tile_supported()]
     if each.kind == "state":
@@ -274,7 +287,7 @@ def _opaque_layout(vllm_config: Any, each: Layer, layer: str, view: torch.Tensor
         backend, cache = internals.attention_backend(vllm_config, layer), vllm_config.cache_config
         facts += [each.name, backend, cache_dtype(vllm_config), cache.kv_cache_layout]
         facts += [view.dtype, tuple(view.shape[1:])]
-    elif each.kind == "latent" and spec.dtype.itemsize > 1:
+    elif each.kind == "latent" and not coded:
         # The backend is not hashed, because all backends lay out unquantised MLA in the same way.
         facts += [spec.dtype, view.shape[-1]]
     else:

@@ -60,7 +60,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
             if untested := VLLM.warning(internals.version()):
                 _log.warning("%s", untested)
             self._scheduler = Scheduler(vllm_config, kv_cache_config, options)
-            watch_engine(self._scheduler)
+            watch_engine(self._scheduler.trust)
         else:
             self._worker = Worker(vllm_config, kv_cache_config, options)
             guard_pages(self._worker, vllm_config)
@@ -169,7 +169,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
         The store is not cleared, since other engines may still run the old weights.
         """
-        self._scheduler.weights.forget("vLLM has reset the connector's cache")
+        self._scheduler.trust.weights.forget("vLLM has reset the connector's cache")
         return True
 
     def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, Any]:

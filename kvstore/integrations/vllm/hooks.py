@@ -15,6 +15,7 @@ from typing import Any, Protocol
 from vllm.logger import init_logger
 
 from kvstore.integrations.vllm import internals
+from kvstore.integrations.vllm.identity.trust import Trust
 from kvstore.integrations.vllm.identity.versions import WeightVersion
 from kvstore.integrations.vllm.internals import Method
 from kvstore.integrations.vllm.plan import Plan
@@ -24,16 +25,10 @@ from kvstore.integrations.vllm.worker.worker import Worker
 _log = init_logger("vllm.kvstore")
 
 
-class Watcher(Protocol):
-    """A scheduler-side connector or offload tier that must be notified of weight changes."""
-
-    model_config: Any  # `model_config` identifies the engine, since a process may run several.
-    weights: WeightVersion
-    alone: bool  # If true, no other connector supplies KV to the engine.
-
-
-class Tier(Watcher, Protocol):
+class Tier(Protocol):
     """A secondary tier of vLLM's offloading."""
+
+    trust: Trust
 
     def bind(self, connector: Any, block_pool: Any) -> None: ...
     def on_match(self, request: Any) -> None: ...
@@ -47,13 +42,13 @@ class Events(Protocol):
 
 _events: weakref.WeakKeyDictionary[Any, Events] = weakref.WeakKeyDictionary()
 _tiers: weakref.WeakSet[Tier] = weakref.WeakSet()
-_schedulers: weakref.WeakSet[Watcher] = weakref.WeakSet()
+_trusts: weakref.WeakSet[Trust] = weakref.WeakSet()
 _workers: weakref.WeakSet[Worker] = weakref.WeakSet()
 
 
-def watch_engine(scheduler: Watcher) -> None:
-    """Patches vLLM to tell `scheduler` when the weights change or a MultiConnector is in use."""
-    _schedulers.add(scheduler)
+def watch_engine(trust: Trust) -> None:
+    """Patches vLLM to tell `trust` when the weights change or a MultiConnector is in use."""
+    _trusts.add(trust)
     _hook(internals.CALL_WORKERS, _before_rpc)
     _hook(internals.SHARE_REQUEST, _before_shared_request)
     _wrap_if_there(
@@ -112,7 +107,7 @@ def _with_match(plain: Callable[..., Any], connector: Any, request: Any, *given:
 def _with_reset(plain: Callable[..., Any], connector: Any) -> Any:
     done = plain(connector)
     for tier in _tiers_of(connector):
-        tier.weights.forget("vLLM has reset the connector's cache")
+        tier.trust.weights.forget("vLLM has reset the connector's cache")
     return done
 
 
@@ -146,8 +141,8 @@ def _before_rpc(method: object, *_: Any, **__: Any) -> None:
     """
     name = method if isinstance(method, str) else getattr(method, "__name__", "")
     if "weight" in name.lower() and name not in internals.LEAVE_WEIGHTS_ALONE:
-        for scheduler in _schedulers:
-            scheduler.weights.forget(f"the workers were asked to {name}")
+        for trust in _trusts:
+            trust.weights.forget(f"the workers were asked to {name}")
 
 
 def _with_version(plain: Callable[..., Any], core: Any, weight_version: object) -> None:
@@ -164,7 +159,7 @@ def _with_encoder_reset(plain: Callable[..., Any], core: Any) -> None:
 
 def _weights_of(core: Any) -> list[WeightVersion]:
     config = core.vllm_config.model_config
-    return [each.weights for each in _schedulers if each.model_config is config]
+    return [each.weights for each in _trusts if each.model_config is config]
 
 
 def _before_shared_request(*_: Any, **__: Any) -> None:
@@ -172,8 +167,8 @@ def _before_shared_request(*_: Any, **__: Any) -> None:
 
     A hook is needed, because the connector cannot tell from its own config.
     """
-    for scheduler in _schedulers:
-        scheduler.alone = False
+    for trust in _trusts:
+        trust.alone = False
 
 
 def _before_pause() -> None:

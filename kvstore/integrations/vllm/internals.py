@@ -310,6 +310,26 @@ def is_causal(vllm_config: Any, kv_cache_config: Any) -> bool:
     )
 
 
+def is_own_loader(load_format: str) -> bool:
+    """Returns whether this load format is vLLM's own, and no plugin has added or replaced it."""
+    loaders = _name("vllm.model_executor.model_loader", "_LOAD_FORMAT_TO_MODEL_LOADER")
+    return load_format in loaders and loaders[load_format].__module__.startswith("vllm.")
+
+
+def draft_load_config(vllm_config: Any) -> Any:
+    """Returns the `LoadConfig` of the draft model, which is the target's unless it has its own."""
+    return vllm_config.speculative_config.draft_load_config or vllm_config.load_config
+
+
+def named_backends(vllm_config: Any) -> list[str] | None:
+    """Returns the attention backends that the user has named, or None if vLLM chooses one."""
+    attention = vllm_config.attention_config
+    if attention.backend is None:
+        return None
+    by_kind = getattr(attention, "backend_per_kind", {})  # Older releases have one backend only.
+    return [each.name for each in (attention.backend, *by_kind.values())]
+
+
 def default_quantization(model_config: Any) -> Any:
     """Returns the `quantization_config` that vLLM uses if the user specifies none."""
     resolve = _name("vllm.config.quantization", "resolve_quantization_config")
@@ -508,6 +528,29 @@ def is_unscaled(spec: Any) -> bool:
     """Returns whether an attention page holds only KV values, without quantisation scales."""
     modes = _name(_SPECS, "KVQuantMode")
     return spec.kv_quant_mode in (modes.NONE, modes.FP8_PER_TENSOR)
+
+
+def is_quantised(spec: Any) -> bool:
+    """Returns whether an attention page holds quantised values, with or without scales."""
+    return bool(spec.kv_quant_mode != _name(_SPECS, "KVQuantMode").NONE)
+
+
+def is_indexer(vllm_config: Any, layer: str) -> bool:
+    """Returns whether a layer holds the keys by which sparse attention chooses its tokens.
+
+    vLLM gives such layers the spec of latents, so only their names tell. This works only in a
+    worker process.
+    """
+    module = vllm_config.compilation_config.static_forward_context[layer]
+    names = (layer, type(module).__name__, attention_backend(vllm_config, layer))
+    return "index" in " ".join(names).lower()
+
+
+def device_capability() -> str:
+    """Returns the compute capability of this worker's GPU, such as "9.0", or "" if it has none."""
+    number = importlib.import_module("torch").accelerator.current_device_index()
+    found = _name("vllm.platforms", "current_platform").get_device_capability(number)
+    return f"{found.major}.{found.minor}" if found else ""
 
 
 def pages_of(layer: Any, num_pages: int) -> Any:

@@ -10,6 +10,8 @@ scheduler combines both, and all processes use the resulting namespace.
 
 from __future__ import annotations
 
+import functools
+import shlex
 import socket
 from collections import Counter
 from dataclasses import replace
@@ -69,6 +71,10 @@ class Link:
             if memory
             else options.connection.store_bytes()
         )
+        self.node = options.node  # Saves try this node first.
+        self.reads: bool = vllm_config.kv_transfer_config.is_kv_consumer
+        self.writes: bool = vllm_config.kv_transfer_config.is_kv_producer
+        self.unsafe = ""  # If hits could change this engine's answers, this field says why.
         self._steps_waited = 0
         self._workers: dict[tuple[int, int], WorkerGroups] = {}
         self._setup: Setup | None = None
@@ -95,6 +101,22 @@ class Link:
         cache_bytes = internals.cache_bytes(self._config, kv_cache_config)
         rooms = read_rooms(huge_pages=memory.huge_pages == "on")
         return replace(memory, dram=private_bytes(cache_bytes, self.num_workers, rooms, share))
+
+    @property
+    def opened(self) -> kvstore.Store:
+        """Returns the store. REQUIRES: it is open."""
+        assert self.store is not None
+        return self.store
+
+    @functools.cached_property
+    def group_keys(self) -> kvstore.GroupKeys:
+        """Returns how the KV groups derive their keys. REQUIRES: the store is open."""
+        return kvstore.GroupKeys(self.opened.spec)
+
+    @property
+    def has_state(self) -> bool:
+        """Returns whether the model has recurrent layers."""
+        return any(group.kind == "state" for _, group in self.groups)
 
     @property
     def ready(self) -> bool:
@@ -128,7 +150,11 @@ class Link:
         others = self._other_splits(spec, own)
         self.store = self._options.connect(address, spec)
         self._setup = Setup(address, spec, first_groups, list(others.values()))
-        self._announce(self.store)
+        self._announce(self.store, address)
+        self.unsafe = max(worker.unsafe for worker in self._workers.values())
+        if self.unsafe:
+            _log.warning("nothing is loaded or saved, since %s", self.unsafe)
+            self.reads = self.writes = False
         if self._node is None:
             facts = self._form_facts() | weights.facts
             self._described = self._options.connection.describe(spec, facts)
@@ -223,7 +249,7 @@ class Link:
                 advised_size(capacities.engine_bytes),
             )
 
-    def _announce(self, store: kvstore.Store) -> None:
+    def _announce(self, store: kvstore.Store, address: str) -> None:
         kinds = Counter(
             f"{group.kind}{f' of {group.window_tokens} tokens' if group.window_tokens else ''}"
             for _, group in self.groups
@@ -233,20 +259,21 @@ class Link:
             if memory.ssd_folders:
                 where += f" and {memory.ssd_capacity} in {', '.join(map(str, memory.ssd_folders))}"
         else:
-            where = self._options.connection.address
+            where = f"the {'cluster' if store.transport == 'cluster' else 'store'} at {address}"
         self._answers = store.transport != "none yet"
         capacities = self._capacities(store.spec)
         _log.info(
             "kvstore caches %s (KV groups: %s; blocks of %d tokens; %s; namespace %s) in %s "
-            "(%s); %s",
+            "(%s); %s. To watch it, run: %s",
             store.spec.model,
             ", ".join(f"{count} {kind}" for kind, count in kinds.items()),
             max(group.block_tokens for _, group in self.groups),
             self._storage_summary,
             store.spec.namespace_id[:4].hex(),
             where,
-            f"transport {store.transport}" if self._answers else "not reached yet",
+            self._transport_text() if self._answers else "not reached yet",
             capacities,
+            self._stat_command(address),
         )
         if self._node is not None:
             _log.info("the private node's pool: %s", self._node.placement())
@@ -264,17 +291,28 @@ class Link:
                 "with --no-enable-prefix-caching and --mm-processor-cache-gb 0; drop one of the two"
             )
 
+    def _transport_text(self) -> str:
+        """Says how blocks move. A cluster's client chooses that for each node."""
+        used, wanted = self.opened.transport, self._options.connection.options.transport
+        if used == "cluster" and wanted == "auto":
+            return "transport shm to a node on this host, else tcp"
+        return f"transport {wanted if used == 'cluster' else used}"
+
+    def _stat_command(self, address: str) -> str:
+        token = self._options.connection.options.token
+        flags = ["--token-file", str(token.absolute())] if isinstance(token, Path) else []
+        return shlex.join(["kvstore", "stat", address, *flags])
+
     def identity(self) -> dict[str, str]:
         """Returns the metric labels that tell the request router how to find this engine's blocks.
 
         docs/conductor.md describes the router.
         """
-        assert self.store is not None
-        keys = kvstore.GroupKeys(self.store.spec)
+        keys = self.group_keys
         numbers = sorted(range(len(keys.groups)), key=lambda number: number != keys.primary)
         groups = [f"{i}:{keys.groups[i].block_tokens}:{keys.own_size(i)}" for i in numbers]
         return {
-            "namespace": self.store.spec.namespace_id.hex(),
+            "namespace": self.opened.spec.namespace_id.hex(),
             "node": self._options.node,
             "host": _boot_id(),
             "groups": " ".join(groups),
@@ -284,7 +322,7 @@ class Link:
         """Logs when the store stops answering prefix matches, and when it recovers."""
         assert self.store is not None
         if answered and not self._answers:
-            _log.info("the store answers, by transport %s", self.store.transport)
+            _log.info("the store answers, by %s", self._transport_text())
             self._answers = True
         elif not answered and self._warnings.due("silent"):
             if self.store.transport == "none yet":

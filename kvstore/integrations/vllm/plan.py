@@ -86,6 +86,7 @@ class Move:
     # These extra loads fetch blocks that were saved with a different pipeline-parallel layout.
     others: Sequence[SplitLoad] = ()
     tokens: int = 0  # The transfer ends at token position `tokens`, which may be inside a block.
+    grows: bool = False  # If true, vLLM may append tokens to a page while it is being saved.
 
     def all_spans(self) -> list[kvstore.Span]:
         """Returns all block ranges that the transfer covers, from both `spans` and `others`."""
@@ -120,13 +121,14 @@ class Plan(KVConnectorMetadata):
 
 @dataclass(frozen=True, slots=True)
 class WorkerGroups:
-    """Describes one worker's KV layout, and lists the environment variables that affect its KV."""
+    """Describes one worker's KV layout, and lists what else on its host affects its KV."""
 
     stage: int
     rank: int
     host: str
     groups: list[HeldGroup]
-    variables: list[str]
+    variables: list[str]  # Each entry has the form `name=value`.
+    unsafe: str = ""  # If hits could change this worker's results, this field says why.
 
 
 @dataclass

@@ -12,21 +12,23 @@ from vllm.logger import init_logger
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import VLLM
 from kvstore.integrations.vllm import internals
+from kvstore.integrations.vllm.identity.loaders import why_unknown
 from kvstore.integrations.vllm.identity.settings import separating_settings, separating_variables
 from kvstore.integrations.weights import (
     Identity,
+    choice_facts,
     config_facts,
     fingerprint,
     identity_of,
     model_name,
+    private_name,
+    reads_tokenizer,
     setting_facts,
 )
 
 _log = init_logger("vllm.kvstore")
 # These fields of a model's config can differ between copies of the same model.
 _VOLATILE: Final = ("transformers_version", "_name_or_path")
-# These load formats take the weights from another process instead of from files.
-_FROM_OTHER_PROCESSES: Final = ("ipc_cache", "model_share", "modelexpress")
 _MEDIA_SETTINGS: Final = (
     *("mm_processor_kwargs", "media_io_kwargs", "video_pruning_rate"),
     *("mm_encoder_attn_dtype", "mm_encoder_fp8_scale_path"),
@@ -37,16 +39,18 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     """Returns a fingerprint of the weights and of the settings that affect the KV.
 
     If the user supplies `named`, that name is hashed instead of all weight files. `draft_name`
-    replaces only the draft model's name and paths, not its files.
+    replaces only the draft model's name and paths, not its files. Weights that neither a name nor
+    the files identify get a random name.
 
     Call this only in the scheduler, because workers modify their configuration.
     """
     model, load = vllm_config.model_config, vllm_config.load_config
-    if load.load_format in _FROM_OTHER_PROCESSES and not named:
-        raise InvalidArgument(
-            f"--load-format {load.load_format} takes the weights from another process, so the "
-            'files may not be theirs; name them yourself, by the option "weights"'
-        )
+    loaders = [load]
+    if internals.draft_keeps_kv(vllm_config):
+        loaders.append(internals.draft_load_config(vllm_config))
+    if not named and (why := next(filter(None, map(why_unknown, loaders)), "")):
+        _log.warning('%s. Until the option "weights" names them, this engine shares no KV', why)
+        named = private_name()
     config, version = _config_text(model), internals.version()
     load_format = None if VLLM.is_literal(version) else str(load.load_format)
     more = [("config", config), ("--quantization", str(model.quantization))]
@@ -54,6 +58,8 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     if "longrope" in config:  # LongRoPE's scaling factors depend on the maximum model length.
         more.append(("--max-model-len", str(model.max_model_len)))
     more += setting_facts(_overrides(model))
+    if model.tokenizer != model.model and reads_tokenizer(config):
+        more += setting_facts(_logged([f"--tokenizer={model.tokenizer}"]))
     more += [("vLLM's release", fact) for fact in VLLM.namespace_facts(version)]
     more += setting_facts(_logged(separating_settings(vllm_config)))
     if internals.draft_keeps_kv(vllm_config):
@@ -66,7 +72,8 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
             ("the draft's configuration or path", _config_text(draft, nested_paths=not draft_name)),
         ]
         if not named and load.load_format != "dummy" and draft.model != model.model:
-            files = identity_of(_folder(draft, load), (), load_format)
+            folder = _folder(draft, load)
+            files = identity_of(folder, choice_facts(loaders[-1].load_format, folder), load_format)
             more.append(("the draft's files", files.fingerprint))
     if named or load.load_format == "dummy":
         name = ('the option "weights"', named) if named else ("--seed", f"dummy {model.seed}")
@@ -75,7 +82,8 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
         # Some loaders read the weights from `model_weights` instead of the model's folder.
         if model.model_weights:
             more += setting_facts([f"model_weights={model.model_weights}"])
-        found = identity_of(_folder(model, load), more, load_format)
+        folder = _folder(model, load)
+        found = identity_of(folder, more + choice_facts(load.load_format, folder), load_format)
     del found.facts["config"]
     return Identity(found.fingerprint, config_facts("config", json.loads(config)) | found.facts)
 
@@ -95,7 +103,7 @@ def cache_dtype(vllm_config: Any) -> str:
 def with_variables(weights: Identity, of_workers: Iterable[str] = ()) -> Identity:
     """Extends a model fingerprint with the environment variables that affect the KV.
 
-    Both this process's variables and the workers' variables are included.
+    Both this process's variables and what the workers report about their hosts are included.
     """
     if not (variables := _logged(sorted({*separating_variables(), *of_workers}))):
         return weights

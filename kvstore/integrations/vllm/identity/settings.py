@@ -57,20 +57,27 @@ SETTINGS: Final = {
     "ModelConfig": Settings(
         keyed="code_revision config_format disable_sliding_window dtype hf_config hf_config_path "
         "hf_overrides hf_text_config model model_class_overrides model_impl model_weights "
-        "multimodal_config quantization quantization_config revision trust_remote_code",
+        "multimodal_config quantization quantization_config revision tokenizer trust_remote_code",
         inert="allow_deprecated_quantization allowed_local_media_path allowed_media_domains "
         "checkpoint_prepare_on_startup enable_cumem_allocator enable_nccl_comm_suspend "
         "enable_sleep_mode enable_trace_replay hf_token io_processor_plugin is_submodel_config "
         "logits_processors logprobs_mode masked_token_ids max_logprobs renderer_num_workers "
         "return_sampling_mask served_model_name skip_tokenizer_init sleep_mode_backend "
         "sleep_mode_offload_cudagraph sleep_preserve_parameter_names spec_target_max_model_len "
-        "tokenizer tokenizer_mode tokenizer_revision use_fp64_gumbel "
+        "tokenizer_mode tokenizer_revision use_fp64_gumbel "
         "word_embeddings_untied_by_checkpoint",
         # keys.py hashes `max_model_len` and `generation_config` for models whose KV they affect.
         tested="convert enable_prompt_embeds generation_config max_model_len "
         "override_generation_config pooler_config runner seed",
         # CUDA graphs and cascade attention cause only rounding differences in the KV.
         reasoned="disable_cascade_attn enforce_eager",
+    ),
+    "LoadConfig": Settings(
+        # loaders.py decides whether the model's folder holds the weights that these fields select.
+        keyed="download_dir ignore_patterns load_format model_loader_extra_config",
+        inert="device pt_load_map_location release_weight_page_cache safetensors_load_strategy "
+        "safetensors_prefetch_block_size safetensors_prefetch_num_threads "
+        "shuffle_safetensors_files use_tqdm_on_load",
     ),
     "CacheConfig": Settings(
         keyed="block_size cache_dtype kv_cache_dtype_skip_layers kv_cache_layout mamba_block_size "
@@ -139,6 +146,27 @@ SETTINGS: Final = {
     ),
 }
 
+# vLLM's indexers or KV writers read these settings, and yet engines need not agree on them. A test
+# derives them from vLLM's source, and asks for a reason for each one that does not separate.
+READ_BY_WRITERS: Final = {
+    "It selects or tunes the kernels that score keys and pick the best, which only read pages.": (
+        "VLLM_KIMI_K3_LOW_LATENCY_DECODE VLLM_USE_DIRECT_DCP_A2A VLLM_USE_FUSED_MQA_TOPK "
+        "indexer_decode_cp indexer_sparse_logits kernel_config minimax_m3_indexer_cp"
+    ),
+    "It sizes the buffers for scores and for gathered keys.": (
+        "VLLM_SPARSE_INDEXER_MAX_LOGITS_MB max_model_len scheduler_config "
+        "sparse_mla_prefill_workspace_factor"
+    ),
+    "It says where layers are registered and compiled kernels are kept.": (
+        "VLLM_CACHE_ROOT VLLM_USE_LAYERNAME compilation_config"
+    ),
+    "The backend that vLLM resolves from it is in the name of each coded page.": "backend",
+    "The code reads a tensor's device, and not the one that weights are loaded to.": "device",
+    "It decides whether a window is stored or replayed, which shows in the KV groups.": (
+        "kv_transfer_config"
+    ),
+}
+
 # These MoE backends change the KV, because they apply extra quantisation to weights or activations.
 _QUANTISING_MOE_BACKENDS: Final = (
     "aiter_flydsl_mxfp4_bf16",
@@ -153,6 +181,7 @@ def separating_settings(vllm_config: Any) -> list[str]:
     configs = {
         "VllmConfig": vllm_config,
         "ModelConfig": vllm_config.model_config,
+        "LoadConfig": vllm_config.load_config,
         "CacheConfig": vllm_config.cache_config,
         "AttentionConfig": vllm_config.attention_config,
         "LoRAConfig": vllm_config.lora_config,

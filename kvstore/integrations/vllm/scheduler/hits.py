@@ -28,6 +28,7 @@ from kvstore.integrations.vllm.blocks import is_plain_attention
 
 # `Groups` has one entry per group of layers: (index of its vLLM page table, its KV format).
 Groups = Sequence[tuple[int, kvstore.KVGroup]]
+PendingBlocks = kvstore.PendingMatch | PendingSplitMatch
 
 
 class Rules:
@@ -60,6 +61,14 @@ class Rules:
         self.saves_answers = (
             not self._unknown_layer_tables or vllm_config.cache_config.enable_prefix_caching
         )
+        # This is how many blocks vLLM drops from each hit: 1 with EAGLE in older releases, else 0.
+        self.lookahead = int(internals.draft_looks_ahead(vllm_config))
+
+    def max_hit_tokens(self, request: Any) -> int:
+        """Returns the longest possible hit for the request's prompt, in tokens."""
+        # `left` is the number of tokens at the end of the prompt that vLLM must compute itself.
+        left = self.unit if self.lookahead else 1
+        return max(0, int(request.num_prompt_tokens) - left) // self.step * self.step
 
     def pages_to_save(
         self, request: Any, table: int, group: kvstore.KVGroup, pages: list[int], blocks: range
@@ -232,9 +241,16 @@ class Hits:
 class PendingHits:
     """The two concurrent lookups of a request, for its full blocks and its partial blocks."""
 
-    blocks: kvstore.PendingMatch | PendingSplitMatch
+    blocks: PendingBlocks
     tails: kvstore.PendingMatch | None
+    num_tokens: int  # The request had this many tokens when the lookups began.
+    num_tails: int
 
     def done(self) -> bool:
         """Returns whether both lookups have finished."""
         return self.blocks.done() and (self.tails is None or self.tails.done())
+
+    def wait(self, rules: Rules, groups: Groups) -> Hits:
+        """Returns the result of both lookups. Raises the errors of `PendingMatch.wait`."""
+        blocks, tails = self.blocks.wait(), None if self.tails is None else self.tails.wait()
+        return Hits(rules, groups, blocks, tails, self.num_tokens, self.num_tails)

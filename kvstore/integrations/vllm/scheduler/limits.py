@@ -30,9 +30,11 @@ class Limits:
         """Returns the token position at which a load must stop to respect `max_load_tokens`."""
         return min(end, computed + self.given.get(LOAD, end))
 
-    def save_end(self, end: int) -> int:
-        """Returns the token position `end`, capped at the request's `max_offload_tokens`."""
-        return min(end, self.given.get(OFFLOAD, end))
+    def save_end(self, end: int, unit: int = 1) -> int:
+        """Returns the token position `end`, capped at the request's `max_offload_tokens`. That
+        limit is first rounded down to a multiple of `unit`.
+        """
+        return min(end, self.given[OFFLOAD] // unit * unit) if OFFLOAD in self.given else end
 
 
 def read_limits(params: object) -> Limits:

@@ -8,7 +8,8 @@ layout (spec.py), and a salt adds the weight version (identity/versions.py). vLL
 neither the engine's configuration nor its requests, so hooks.py supplies them.
 
 After a weight change, vLLM's GPU cache and CPU tier may serve stale KV without notifying the tier.
-Nothing is saved until both have been empty. Only the scheduler's thread may use the tier.
+Nothing is saved until both have been empty (identity/trust.py). Only the scheduler's thread may use
+the tier.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ from kvstore.integrations.connection import Warnings
 from kvstore.integrations.releases import VLLM_TIER
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.hooks import watch_engine, watch_offloading
-from kvstore.integrations.vllm.identity.versions import WeightVersion
+from kvstore.integrations.vllm.identity.pages import why_hits_vary
+from kvstore.integrations.vllm.identity.trust import NO_PERMIT, Trust
 from kvstore.integrations.vllm.options import read_tier_options
 from kvstore.integrations.vllm.scheduler.limits import read_limits
 from kvstore.integrations.vllm.tier.chunks import Chain, Chunks, Ended, Lookups, runs_of
@@ -50,7 +52,7 @@ class _Tracked:
 
     request: Any
     lookups: Lookups
-    outdated: bool  # If true, the request's pages may hold KV from before a weight update.
+    permit: int = NO_PERMIT  # See identity/trust.py.
 
 
 class KvstoreTier(_Base):
@@ -65,16 +67,15 @@ class KvstoreTier(_Base):
         self._options = options = read_tier_options(given)
         self.locality = _vllm.Locality(options.locality) if options.locality else None
         self._warnings = Warnings(_log, options.connection.address)
-        self.weights = WeightVersion(
-            options.run, fixed=options.fixed_weights, on_change=self._on_new_weights
+        self.trust = Trust(
+            options.run, fixed=options.fixed_weights, on_new_weights=self._on_new_weights
         )
-        self.model_config: Any = None
+        self._unsafe = ""  # If hits could change this engine's answers, this field says why.
         self._opened: Chunks | None = None
-        self._caches_outdated = False
         self._tracked: dict[str, _Tracked] = {}
         self._ended: list[Ended] = []
         with internals.starting(VLLM_TIER):
-            self.alone = internals.is_only_tier(self)
+            self.trust.alone = internals.is_only_tier(self)
             watch_offloading(self)
         if untested := VLLM_TIER.warning(internals.version()):
             _log.warning("%s", untested)
@@ -90,10 +91,11 @@ class KvstoreTier(_Base):
             spec, facts = spec_of(
                 config, caches, offloading.config, self._options, self.block_size_bytes
             )
-            self._block_pool, self.model_config = block_pool, config.model_config
+            self._block_pool, self.trust.model_config = block_pool, config.model_config
             # This call uses vLLM's internals. Try it now, so an incompatible vLLM fails at startup.
             self._caches_are_empty()
-            watch_engine(self)
+            watch_engine(self.trust)
+            self._unsafe = why_hits_vary(internals.named_backends(config))
             capacities = self._capacities()
         store = self._options.connection.connect(spec)
         self._described = self._options.connection.describe(spec, facts)
@@ -104,6 +106,8 @@ class KvstoreTier(_Base):
         self._opened = Chunks(store, rows, self._warnings)
         self._warnings.connected(store, f"{spec.model} in chunks of {spec.block_bytes} bytes")
         self._warnings.compare(capacities)
+        if self._unsafe:
+            self._warnings.say("unsafe", f"nothing is loaded or saved, since {self._unsafe}")
 
     def _capacities(self) -> Capacities:
         """Returns the size of the store, and the size of vLLM's largest cache (GPU or CPU)."""
@@ -125,16 +129,14 @@ class KvstoreTier(_Base):
         """Tracks a request. Runs before each of vLLM's prefix lookups, including after a
         preemption.
         """
-        if self._caches_outdated and self._caches_are_empty():
-            self._caches_outdated = False
-        if request.mm_features and self.weights.encoder_outdated:
-            self._distrust_caches()
+        self.trust.review(self._caches_are_empty)
         tracked = self._tracked.get(request.request_id)
         if tracked is None:
-            tracked = _Tracked(request, Lookups(self._salt_of(request)), outdated=False)
+            tracked = _Tracked(request, Lookups(self._salt_of(request)))
             self._tracked[request.request_id] = tracked
             self._name_prompt(tracked)
-        tracked.outdated = self._caches_outdated
+        # vLLM does not tell a tier what a request has found in its GPU cache or its CPU tier.
+        tracked.permit = self.trust.permit(request, inherits=True)
 
     def _name_prompt(self, tracked: _Tracked) -> None:
         group, *others = self._offloading.groups.values()
@@ -151,24 +153,17 @@ class KvstoreTier(_Base):
         salt includes both.
         """
         if mask := request.prompt_is_token_ids:
-            return self.weights.salt + hashlib.sha256(bytes(mask)).digest() + b"mask"
-        return self.weights.salt
+            return self.trust.weights.salt + hashlib.sha256(bytes(mask)).digest() + b"mask"
+        return self.trust.weights.salt
 
     def _on_new_weights(self) -> None:
-        self._distrust_caches()
         for tracked in self._tracked.values():
             tracked.lookups = Lookups(self._salt_of(tracked.request))
 
-    def _distrust_caches(self) -> None:
-        self._caches_outdated = True
-        for tracked in self._tracked.values():
-            tracked.outdated = True
-
     def _caches_are_empty(self) -> bool:
-        """Returns whether all of vLLM's own caches are known to be empty."""
+        """Returns whether vLLM's GPU cache and CPU tier are both empty."""
         empty = self._offloading.cpu_tier_is_empty(), internals.pool_is_empty(self._block_pool)
-        # Other tiers and connectors keep their KV after a reset, so they never count as empty.
-        return self.alone and all(empty)
+        return all(empty)
 
     # ---- lookup and load
 
@@ -183,7 +178,7 @@ class KvstoreTier(_Base):
     def lookup(self, key: bytes, req_context: Any) -> Any:
         chunks, tracked = self._chunks, self._tracked.get(req_context.req_id)
         # Unknown requests come from peer engines. A peer's weights may differ, so report a miss.
-        if tracked is None:
+        if tracked is None or self._unsafe:
             return _Lookup.MISS
         return _RESULTS[chunks.lookup(tracked.lookups, key)]
 
@@ -208,10 +203,13 @@ class KvstoreTier(_Base):
     # ---- save
 
     def submit_store(self, job_metadata: Any) -> None:
-        job, tracked = job_metadata, self._tracked[job_metadata.req_context.req_id]
-        if tracked.outdated:
+        # vLLM may start a request without a lookup if another connector has deferred it.
+        job, tracked = job_metadata, self._tracked.get(job_metadata.req_context.req_id)
+        if tracked is None or self._unsafe:
+            pass
+        elif not self.trust.allows(tracked.permit):
             # This request's KV may be stale, and vLLM has already copied it to the CPU tier.
-            self._distrust_caches()
+            self.trust.revoke()
             self._warnings.say("outdated", self._why_outdated())
         # Skip the save if `max_offload_tokens` is malformed, which vLLM does not check.
         elif read_limits(tracked.request.kv_transfer_params).save_end(1):
@@ -224,7 +222,7 @@ class KvstoreTier(_Base):
 
     def _why_outdated(self) -> str:
         why = "vLLM's own caches may have KV of earlier weights, so nothing is saved"
-        if not self.alone:
+        if not self.trust.alone:
             return f"{why}; beside other tiers or connectors, this lasts until a restart"
         return f"{why} until reset_prefix_cache(reset_connector=True)"
 

@@ -21,7 +21,8 @@ import kvstore
 from kvstore.integrations.connection import Throttle
 from kvstore.integrations.splits import HeldGroup, layers_to_load
 from kvstore.integrations.vllm import internals
-from kvstore.integrations.vllm.blocks import describe, layers_by_spec
+from kvstore.integrations.vllm.blocks import describe, host_facts, layers_by_spec
+from kvstore.integrations.vllm.identity.pages import why_hits_vary
 from kvstore.integrations.vllm.identity.settings import separating_variables
 from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Move, Plan, Report, Setup, WorkerGroups
@@ -56,6 +57,7 @@ class Worker:
         # vLLM later adds layers that have no KV of their own, so take the list of layers now.
         self._layers = layers_by_spec(kv_cache_config)
         self._variables = separating_variables()
+        self._unsafe = ""
         self._groups: list[HeldGroup] = []
         self._views: list[list[Any]] = []
         self._address = ""
@@ -97,6 +99,10 @@ class Worker:
             group, views = describe(self._config, form, layers, self._num_pages, replicas)
             self._groups.append(HeldGroup(table, group, tuple(names)))
             self._views.append(views)
+            self._variables += host_facts(self._config, form, names[0], group)
+        attention = [names[0] for _, form, names in self._layers if form.kind != "state"]
+        backends = [internals.attention_backend(self._config, name) for name in attention]
+        self._unsafe = why_hits_vary(backends)
 
     def pin(self) -> None:
         """Page-locks the local node's memory at startup, so that the GPU can access it directly."""
@@ -110,8 +116,8 @@ class Worker:
         """Applies the step's connector metadata. Must be called before vLLM writes any page."""
         if plan.describe:
             stage, rank = get_pp_group().rank_in_group, get_tp_group().rank_in_group
-            host = socket.gethostname()
-            self._report.workers = [WorkerGroups(stage, rank, host, self._groups, self._variables)]
+            about = (socket.gethostname(), self._groups, self._variables, self._unsafe)
+            self._report.workers = [WorkerGroups(stage, rank, *about)]
         if plan.setup is not None:
             self._open(plan.setup)
         if plan.hands_over and self._store is not None:
@@ -227,7 +233,9 @@ class Worker:
             return
         if self._saving is None:
             self._unreported |= saves.keys()
-            self._saving = {number: self._begin(number, move) for number, move in saves.items()}
+            # A page that grows is copied after the forward pass, so it cannot go layer by layer.
+            whole = {number: move for number, move in saves.items() if not move.grows}
+            self._saving = {number: self._begin(number, move) for number, move in whole.items()}
         self.layers.computed(layer)
 
     def _begin(self, number: int, move: Move) -> Exception | None:
@@ -260,7 +268,9 @@ class Worker:
                 continue
             try:
                 if number not in begun:
-                    blocks = self._cache.save(move.keys, move.spans, tag=number, node=move.node)
+                    blocks = self._cache.save(
+                        move.keys, move.spans, tag=number, node=move.node, growing=move.grows
+                    )
                 elif (failure := begun[number]) is not None:
                     raise failure
                 else:
