@@ -479,6 +479,7 @@ def check_only_quantised_pages_follow_the_gpu_the_real_dtype_and_the_backend():
         with mock.patch("sglang.srt.runtime_context.process_model_config", return_value=model):
             assert tags(quantised) != tags(quantised, **other), other
             assert [tags(pool) for pool in plain] == [tags(pool, **other) for pool in plain], other
+    serving()
     assert backend(plain[0], {PoolName.MAMBA: mamba()})._pools["mamba"].coding == []
 
 

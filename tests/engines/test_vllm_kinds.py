@@ -83,13 +83,11 @@ def test_only_coded_pages_are_kept_apart_between_gpus(rig, large_node, name, opt
 
 
 def test_a_batch_invariant_engine_gets_no_hits_that_could_change_its_answers(rig, large_node):
-    def hit(backend):
-        invariant = {"VLLM_BATCH_INVARIANT": "1"}
-        return rig(
-            "own_hit", "Qwen3", large_node.address, invariant, {"attention_backend": backend}
-        )
+    def hit(name, backend):
+        variables, options = {"VLLM_BATCH_INVARIANT": "1"}, {"attention_backend": backend}
+        return rig("own_hit", name, large_node.address, variables, options)
 
-    assert [hit("FLASHINFER"), hit("TRITON_ATTN")] == [0, 1024]
+    assert [hit("DeepSeek-V3", "TRITON_MLA"), hit("Qwen3", "TRITON_ATTN")] == [0, 1024]
 
 
 def test_plan_counts_the_bytes_that_eight_ranks_store_of_four_heads(rig, large_node, tmp_path):

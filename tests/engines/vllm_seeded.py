@@ -47,14 +47,18 @@ STEPS, STEP_S, LATE_STEPS, HANDOVER_STEPS, ANSWER_MAX = 300, 0.125, 4, 6, 60
 SMALL = {"num_hidden_layers": 2, **attention(256, 4, 2, 64)}
 LINEAR = {"linear_num_key_heads": 2, "linear_num_value_heads": 2}
 LINEAR |= {"linear_key_head_dim": 64, "linear_value_head_dim": 64}
-WINDOWS = {"layer_types": [WINDOW, FULL], "sliding_window": 48, "use_sliding_window": True}
+WINDOWS = {"layer_types": [WINDOW, FULL], "sliding_window": 48, "num_local_experts": 8}
 USUAL = {"max_model_len": 640, "max_num_batched_tokens": 256, "max_num_seqs": 8}
 CASES |= {
-    "full": Case(QWEN3 | SMALL, "", USUAL | {"num_gpu_blocks_override": 44}),
-    "window": Case(QWEN3 | SMALL | WINDOWS, "", USUAL | {"num_gpu_blocks_override": 72}),
+    "full": Case(QWEN3 | SMALL, "full", USUAL | {"num_gpu_blocks_override": 44}),
+    "window": Case(
+        CASES["gpt-oss"].shape | SMALL | WINDOWS,
+        "full window",
+        USUAL | {"num_gpu_blocks_override": 72},
+    ),
     "state": Case(
         QWEN35 | SMALL | LINEAR | {"layer_types": ["linear_attention", FULL]},
-        "",
+        "full state",
         USUAL | {"num_gpu_blocks_override": 20, "prefix_match_unit": 16},
     ),
 }
@@ -145,6 +149,7 @@ class Trial(rig.Engine):
         self.core = mock.Mock(vllm_config=self.config, scheduler=self.scheduler)
         self.workers = [rank.connector._worker for rank in self.ranks if rank.connector]
         for worker in self.workers:
+            assert {group.kind for group in worker._store.spec.groups} == set(case.groups.split())
             worker._cache = LateCache(self, worker._cache, worker._store)
         for name, module in list(sys.modules.items()):
             if name.startswith("kvstore.integrations.vllm.scheduler"):
@@ -299,11 +304,11 @@ class Traffic:
             old = old + [7] * self.chance.randint(1, ANSWER_MAX) + self.tokens(1, 50)
         return old[:570]
 
-    def request(self):
+    def request(self, kind=None, prompt=None):
         engine, chance = self.engine, self.chance
         kinds = ("plain", "score", "load limit", "save limit", "prefill", "decode")
-        kind = chance.choices(kinds, (8, 4, 1, 1, 1, 1))[0]
-        prompt, answer, params, how = self.prompt(), chance.randint(1, ANSWER_MAX), {}, {}
+        kind = kind or chance.choices(kinds, (8, 4, 1, 1, 1, 1))[0]
+        prompt, answer, params, how = prompt or self.prompt(), chance.randint(1, ANSWER_MAX), {}, {}
         limit = chance.randint(0, len(prompt))
         if kind == "score":
             how = {"prompt_logprobs": 0, "prompt_logprob_start": len(prompt) - 1}
@@ -333,6 +338,8 @@ class Traffic:
         if chance.random() < 0.015:
             engine.load_weights(engine.version + 1)
             self.prompts[engine.version] = self.recent[-12:]
+            for prompt in chance.sample(self.recent[-6:], min(len(self.recent), 2)):
+                self.request("score", prompt)  # A trainer scores its samples after an update.
         if chance.random() < 0.02:
             engine.reset()
         engine.step()
