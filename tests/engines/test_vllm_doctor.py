@@ -74,7 +74,7 @@ def test_other_weights_differ_under_one_name(tmp_path, node, extra, verdict):
 
 @pytest.mark.long
 def test_another_implementation_differs_without_its_guard(tmp_path, node):
-    both = {"model": "llama4", "prepare": "ignore_the_implementation"}
+    both = {"model": "llama4", "dtype": "float32", "prepare": "ignore_the_implementation"}
     both["disable_hybrid_kv_cache_manager"] = True  # Otherwise their KV groups differ too.
     with serving(tmp_path, node, both, both | {"model_impl": "transformers"}) as urls:
         assert verdicts(urls) == ["differs"] * 2
