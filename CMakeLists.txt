@@ -24,7 +24,17 @@ include(CheckCXXSourceCompiles)
 
 find_program(KVSTORE_CCACHE ccache)
 if(KVSTORE_CCACHE AND NOT CMAKE_CXX_COMPILER_LAUNCHER)
-  set(CMAKE_CXX_COMPILER_LAUNCHER "${KVSTORE_CCACHE}")
+  # A ccache that cannot write its folder fails every compilation. The probe's source is new each
+  # time, so that ccache has to store the result.
+  string(RANDOM LENGTH 16 probe_name)
+  file(WRITE "${PROJECT_BINARY_DIR}/ccache_probe.cc" "int probe_${probe_name};\n")
+  execute_process(COMMAND "${KVSTORE_CCACHE}" "${CMAKE_CXX_COMPILER}" -c ccache_probe.cc -o ccache_probe.o
+    WORKING_DIRECTORY "${PROJECT_BINARY_DIR}" RESULT_VARIABLE probe_status OUTPUT_QUIET ERROR_VARIABLE probe_error)
+  if(probe_status EQUAL 0)
+    set(CMAKE_CXX_COMPILER_LAUNCHER "${KVSTORE_CCACHE}")
+  else()
+    message(WARNING "The build goes on without ${KVSTORE_CCACHE}, which does not work: ${probe_error}")
+  endif()
 endif()
 
 # With io_uring one system call starts many reads; without it the SSD tier uses threads. The static

@@ -23,6 +23,14 @@ import importlib.util
 try:
     from kvstore import _core
 except ImportError as error:
+    if "GLIBCXX_" in str(error) or "CXXABI_" in str(error):
+        raise ImportError(
+            f"{error}. This process has loaded an older libstdc++ than the one that kvstore was "
+            "built with. In a conda environment, run `conda install -c conda-forge "
+            "'libstdcxx-ng>=VERSION'` with the major version of your g++. Elsewhere, take the "
+            "older library out of LD_LIBRARY_PATH, or build kvstore on this host",
+            name="kvstore._core",
+        ) from error
     # The C++ extension may exist but fail to load. In that case, show the original error.
     if importlib.util.find_spec("kvstore._core") is not None:
         raise
