@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -18,20 +19,49 @@ runpy.run_module("kvstore", run_name="__main__")
 """
 
 
-def main() -> int:
+def is_page(path: Path) -> bool:
+    """Returns whether `path` is Markdown, or any other text that a JSON report must not replace."""
+    start = path.read_bytes().lstrip()[:1] if path.is_file() else b""
+    return path.suffix == ".md" or start not in (b"", b"{")
+
+
+def read_flags() -> tuple[Path, list[str]]:
+    """Returns the page to write, and the flags for the doctor."""
     parser = argparse.ArgumentParser(description=__doc__, epilog="Other flags go to the doctor.")
-    parser.add_argument("--page", type=Path, default=PAGE, help="the page to write")
+    parser.add_argument("--page", type=Path, help="the page to add to")
+    parser.add_argument("--report", type=Path, help="a page to add to, or else the doctor's JSON")
+    parser.add_argument("--mib", type=int, help="no effect: --dram sets the measurements' size")
+    parser.add_argument("--ucx", action="store_true", help="no effect: set KVSTORE_GPUDIRECT=1")
+    parser.add_argument("--optimize", help="no effect: nothing is compiled")
     options, others = parser.parse_known_args()
-    if not options.page.is_file():
-        parser.error(f"--page names no file: {options.page}")
+    if options.report and is_page(options.report):
+        if options.page:
+            parser.error(f"--page is given, and --report names a page too: {options.report}")
+        options.page = options.report
+    elif options.report:
+        others.append(f"--report={options.report}")
+    page = options.page or PAGE
+    if not page.is_file():
+        parser.error(f"the page is no file: {page}")
+    if options.mib is not None:
+        print("--mib has no effect; --dram sets the size of the measurements", file=sys.stderr)
+    if options.ucx and os.environ.get("KVSTORE_GPUDIRECT") != "1":
+        print("--ucx has no effect; set KVSTORE_GPUDIRECT=1 to check UCX", file=sys.stderr)
+    if options.optimize is not None:
+        print("--optimize has no effect; the installed package is measured", file=sys.stderr)
+    return page, others
+
+
+def main() -> int:
+    page, others = read_flags()
     command = [sys.executable, "-c", INSTALLED_KVSTORE, "doctor", "--gpu", "--json", *others]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
     if done.returncode != 0:
-        print(f"the doctor has failed, so {options.page} is as it was", file=sys.stderr)
+        print(f"the doctor has failed, so {page} is as it was", file=sys.stderr)
         return done.returncode
     rows = map("| {about} | {state} | {found} |\n".format_map, json.loads(done.stdout)["findings"])
     table = "| | state | found |\n| --- | --- | --- |\n" + "".join(rows)
-    options.page.write_text(f"{options.page.read_text().partition(MARK)[0]}{MARK}\n{table}")
+    page.write_text(f"{page.read_text().partition(MARK)[0]}{MARK}\n{table}")
     print(table, end="")
     return 0
 

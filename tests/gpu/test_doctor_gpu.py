@@ -65,6 +65,19 @@ def test_two_sound_gpus_get_a_report_without_secrets_and_the_benchmark_writes_it
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", ["notes.md", "notes", "report.json"])
+def test_the_benchmark_takes_its_released_flags_and_overwrites_no_page(tmp_path, name):
+    """`--report` named a page in release 0.4.0, and the doctor's JSON in 0.5.0."""
+    is_page = name != "report.json"
+    (file := tmp_path / name).write_text("My notes.\n" if is_page else "{}")
+    flags = ("--mib=64", "--ucx", "--optimize=-O2", "--dram=16MiB", "--report", file)
+    done = run(BENCH, *flags, FAKE_CUDA_PLANT="full")
+    assert (done.returncode, done.stderr.count("has no effect")) == (1, 3), done.stderr
+    assert (f"{file} is as it was" in done.stderr) == is_page
+    assert file.read_text() == "My notes.\n" if is_page else "findings" in file.read_text()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "words"),
     [
@@ -114,7 +127,7 @@ def test_each_planted_fault_is_the_first_thing_named(monkeypatch, fault, about, 
     assert first.values[0] >= 1.14 if fault == "slow pins" else first.state == "broken"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_fault_that_the_self_test_has_missed_shows_in_the_bytes(gpu, tmp_path):
     # Wait until the pools of earlier tests have been released in the background.
     until(lambda: _core.pin_totals() == (0, 0, 0))
