@@ -28,6 +28,7 @@ OF_OPERATORS: Final = {
     "revoke": "a token is revoked",
     "generation": "a token is made",
     "forget": "a node is forgotten",
+    "heard": "the nodes' reports are listed",
 }
 
 
@@ -74,6 +75,9 @@ class Calls:
             return self._tenants.summary(tenant)
         if verb == "health":
             return self._health.answer()
+        # "heard" gives the time of each live node's last report, on this master's monotonic clock.
+        if verb == "heard":
+            return {of.address: of.reported_s for of in members(self._master) if not of.suspect}
         # "unheard" lists the nodes that have not reported their namespaces to this master yet.
         if verb == "unheard":
             silent = (

@@ -3,7 +3,6 @@ equal size.
 """
 
 import random
-import time
 from collections import OrderedDict
 from dataclasses import replace
 
@@ -79,7 +78,6 @@ def stores_of(pool, tenant):
 
 
 @pytest.mark.long
-@pytest.mark.ci
 @pytest.mark.parametrize("quotas", [False, True])
 def test_hits_and_payload_are_those_of_one_lru(tmp_path, quotas, set_timing):
     # Long timeouts keep a busy disk from failing the drain's copies.
@@ -149,7 +147,7 @@ def test_a_new_size_costs_a_tenant_at_its_quota_a_frame_or_two(tmp_path):
             for store in (alice.stores[1], bob.stores[1]):
                 block = (WORDS[: SIZES[1] // 8] + number).tobytes()
                 assert store.put(store.keys([number + 1] * 32), block * 2).ok
-        time.sleep(0.3)
+        pool.barrier(alice.stores[1], bob.stores[1])
         before = [each.stores[1].usage().bytes for each in (alice, bob)]
         small = pool.of("bob", block_bytes=4096)
         assert small.put(small.keys([1] * 16), bytes(4096)).ok

@@ -3,7 +3,6 @@
 import json
 import re
 import struct
-import time
 from contextlib import suppress
 from dataclasses import replace
 from itertools import product
@@ -60,7 +59,7 @@ class Shared(Pool):
     def set_quotas(self, *lines):
         for line in lines:
             self.run(f"tenants quota {line}")
-        time.sleep(1)  # The nodes poll for quotas ten times a second.
+        self.barrier()
 
 
 @pytest.fixture
@@ -227,7 +226,7 @@ def test_a_tenant_that_writes_ten_pools_leaves_the_other_its_blocks(pool, nodes)
     alice, bob = pool.of("alice", ALICE), pool.of("bob", BOB)
     for chain in range(50):
         put(alice, chain)
-    time.sleep(0.5)
+    pool.barrier()
     for chain in range(1280):
         put(bob, chain)
     kept = held(alice, range(50))
@@ -248,7 +247,7 @@ def test_a_tenant_takes_no_node_that_another_fills(pool, block_bytes, aims):
     alice, bob = pool.of("alice"), pool.of("bob", block_bytes=block_bytes)
     for chain in range(26):
         put(alice, chain, node=hers.address)
-    time.sleep(0.5)
+    pool.barrier()
     count, node = 4 * MIB // block_bytes, hers.address if aims else ""
     for chain in range(160):
         assert bob.put(keys_of(bob, chain, count), bytes(4 * MIB), node=node).ok

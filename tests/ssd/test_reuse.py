@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from functools import partial
 
 import pytest
+from barrier import barrier
 from builders import same_package
 from nodes import MasterProcess, NodeProcess, until
 from ssd_blocks import BLOCK, MIB, SPEC, block, held, names, put
@@ -110,8 +111,8 @@ def test_a_replica_on_ssd_stays_while_the_other_one_is_used(tmp_path, set_timing
             used = names(200)[:80:2]
             for turn in range(1, 7):
                 assert held(read, used) == used
-                # The master forwards the access to the other replica, with no signal to wait for.
-                time.sleep(1.2)
+                # The master forwards the access to the other replica.
+                barrier(read, unread, masters=[master.address])
                 put(store, names(80, 1000 * turn))
             assert unread.exists(used).all()
             assert unread.exists(names(120)[1::2]).mean() < 0.6

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
+from barrier import barrier
 from nodes import MIB, Holder, MasterProcess, NodeProcess, until
 from timing import timing
 from warm import OtherHost
@@ -67,6 +68,10 @@ class Pool(ExitStack):
     def store(self, address: str = "", spec=SPEC, **options) -> kvstore.Store:
         options = {"timeout_s": 10, "match_timeout_s": 2, "transport": "tcp", **options}
         return self.enter_context(kvstore.connect(address or self.master.address, spec, **options))
+
+    def barrier(self, *stores: kvstore.Store) -> None:
+        """Waits until `stores`, the nodes and the master have caught up (barrier.py)."""
+        barrier(*stores, masters=[self.master.address], token=self.token)
 
     def states(self) -> dict[str, dict]:
         """Returns the master's status of each node, keyed by address."""
