@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from builders import ANY, MIB, assert_idle, block, blocks, fill, is_block, names, opened, resident
+from builders import ANY, MIB, assert_idle, block, blocks, is_block, names, opened, resident
 
 import kvstore
 from kvstore import BlockSpec, Status
@@ -59,25 +59,6 @@ def test_large_blocks_of_scattered_memory_have_several_extents() -> None:
         store.unpin(names(8)[1::2])
 
 
-def test_leaving_while_an_array_is_alive_raises_buffer_error() -> None:
-    with opened() as store:
-        assert store.put(names(3), blocks(range(3), 1000)).ok
-        with (
-            pytest.raises(BufferError, match="1 views are still used"),
-            store.match_prefix(names(3)) as hit,
-        ):
-            array = np.frombuffer(hit.views()[1][0], np.uint8)
-        usage = store.usage()
-        assert (usage.leased_blocks, usage.view_bytes) == (3, 3000)
-        assert store.remove(names(3)) == 3
-        assert store.put(names(3), blocks(range(3), 1000, 1)).ok
-        assert is_block(array, 1)  # The viewed memory was not reused.
-        assert store.usage().slots == 6
-        del array
-        usage = store.usage()
-        assert (usage.leased_blocks, usage.view_bytes, usage.slots) == (0, 0, 3)
-
-
 @pytest.mark.parametrize("make", ["slice", "cast", "memoryview", "asarray", "frombuffer"])
 def test_leaving_while_a_slice_is_alive_raises_buffer_error(make: str) -> None:
     makers: dict[str, Any] = {
@@ -126,43 +107,11 @@ def test_views_are_useless_after_the_with() -> None:
         assert hit.held
 
 
-def test_views_beyond_their_share_are_refused_and_read_works() -> None:
-    with opened(view_fraction=0.25) as store:
-        held = fill(store)
-        with (
-            store.match_prefix(held[:3]) as three,
-            pytest.raises(kvstore.ViewsRefused, match="read"),
-        ):
-            three.views()
-        with store.match_prefix(held[:2]) as two:
-            assert len(two.views()) == 2  # Two blocks exactly reach the limit on viewed bytes.
-            assert store.usage().view_bytes == store.usage().view_bytes_max == 2 * MIB
-            assert len(two.views()) == 2  # A repeated call does not count against the limit.
-            with store.match_prefix(held[2:3]) as one:
-                with pytest.raises(kvstore.ViewsRefused, match=rf"{2 * MIB}"):
-                    one.views()
-                got = np.zeros(MIB, np.uint8)
-                assert one.read([got]).ok
-                assert is_block(got, 2)
-        with store.match_prefix(held[2:3]) as one:
-            assert is_block(joined(one.views()[0]), 2)
+def test_views_are_refused_if_their_share_is_zero() -> None:
     with opened(view_fraction=0) as store:
         assert store.put(["k"], [b"x"]).ok
         with store.match_prefix(["k"]) as hit, pytest.raises(kvstore.ViewsRefused):
             hit.views()
-
-
-def test_views_never_lapse() -> None:
-    with opened(lease_s=0.01, view_fraction=1) as store:
-        held = fill(store)
-        with store.match_prefix(held[:4]) as hit:
-            views = hit.views()
-            for number in range(12):  # The views leave room for four other blocks at a time.
-                assert store.put([f"new {number}"], [block(number, MIB, 1)], timeout=5).ok
-            assert all(is_block(joined(views[i]), i) for i in range(4))
-            assert store.exists(held[:4]).all()
-            del views
-        assert hit.held
 
 
 def test_views_outlive_their_store() -> None:

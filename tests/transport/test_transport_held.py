@@ -259,13 +259,14 @@ def test_leaving_while_an_array_is_alive_raises_buffer_error(way: Way) -> None:
             store.match_prefix(names(3)) as hit,
         ):
             array = np.frombuffer(hit.views()[1][0], np.uint8)
-        assert store.usage().view_bytes == 3000
+        assert (store.usage().leased_blocks, store.usage().view_bytes) == (3, 3000)
         assert store.remove(names(3)) == 3
         assert store.put(names(3), blocks(range(3), 1000, 1)).ok
         assert is_block(array, 1)  # The viewed memory was not reused.
         assert store.usage().slots == 6
         del array
         until(lambda: store.usage().slots == 3)
+        until(lambda: store.usage().leased_blocks == store.usage().view_bytes == 0)
         with pytest.raises(kvstore.StoreClosed):
             hit.views()
 
@@ -278,6 +279,7 @@ def test_views_beyond_their_share_are_refused_and_read_works(way: Way) -> None:
         with store.match_prefix(held[:2]) as two, store.match_prefix(held[2:3]) as one:
             # A repeated call does not count against the limit.
             assert len(two.views()) == len(two.views()) == 2
+            assert store.usage().view_bytes == 2 * MIB
             with pytest.raises(kvstore.ViewsRefused, match=rf"{2 * MIB}.*read\(\)"):
                 one.views()
             got = np.zeros(MIB, np.uint8)
