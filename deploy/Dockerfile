@@ -1,4 +1,4 @@
-# Masters, nodes and the conductor:  docker build -f deploy/Dockerfile -t kvstore:0.5.0 .
+# Masters, nodes and the conductor:  docker build -f deploy/Dockerfile -t kvstore:0.6.0 .
 # An engine with the connector:      the same with --build-arg BASE=YOUR_VLLM_IMAGE --target installed
 # If that image runs as a user other than root, name it by --build-arg BASE_USER=NAME.
 # With --build-arg WHEEL=ready nothing is compiled: it takes what deploy/build_wheel.sh has put in dist/.

@@ -47,7 +47,7 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
       containers:
         - name: vllm
-          image: "vllm-with-kvstore:0.5.0"
+          image: "vllm-with-kvstore:0.6.0"
           imagePullPolicy: IfNotPresent
           command: [vllm, serve]
           args:

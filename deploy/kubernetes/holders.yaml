@@ -30,7 +30,7 @@ spec:
         runAsUser: 0
       containers:
         - name: holder
-          image: "kvstore:0.5.0"
+          image: "kvstore:0.6.0"
           imagePullPolicy: IfNotPresent
           args: [hold, /run/kvstore-node/hold.sock]
           securityContext:

@@ -70,7 +70,7 @@ spec:
           labelSelector: {matchLabels: {app: kvstore-master}}
       containers:
         - name: master
-          image: "kvstore:0.5.0"
+          image: "kvstore:0.6.0"
           imagePullPolicy: IfNotPresent
           args:
             - master

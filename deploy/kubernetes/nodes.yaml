@@ -35,7 +35,7 @@ spec:
       terminationGracePeriodSeconds: 1230
       containers:
         - name: node
-          image: "kvstore:0.5.0"
+          image: "kvstore:0.6.0"
           imagePullPolicy: IfNotPresent
           args:
             - node

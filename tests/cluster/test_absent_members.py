@@ -131,7 +131,7 @@ def test_a_pool_that_a_crash_has_lost_costs_later_removals_neither_a_write_nor_a
     assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
 
 
-@pytest.mark.parametrize("release", [None, pytest.param(LATEST, marks=pytest.mark.long)])
+@pytest.mark.parametrize("release", [None, pytest.param("0.4.0", marks=pytest.mark.long)])
 def test_a_node_that_is_owed_too_many_namespaces_begins_empty(cluster, release):
     package = release and package_of(release)
     node, store = with_chains(cluster, ssd=True, kept=True, by_command=True, package=package)
@@ -236,7 +236,12 @@ def test_a_node_whose_only_disk_is_dead_serves_from_dram(cluster):
 
 
 @pytest.mark.parametrize(
-    "release", [None, pytest.param(LATEST, marks=[pytest.mark.long, pytest.mark.ci])]
+    "release",
+    [
+        None,
+        pytest.param("0.4.0", marks=pytest.mark.long),
+        pytest.param(LATEST, marks=[pytest.mark.long, pytest.mark.ci]),
+    ],
 )
 def test_a_disk_that_its_nodes_pool_has_run_without_brings_nothing_back(cluster, release):
     pool = cluster.enter_context(Holder(cluster.folder)).path

@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 from nodes import MIB, MasterProcess, NodeProcess, until
 from pool import Pool, put, read
-from releases import LATEST, package_of
+from releases import package_of
 from test_misses import run
 from test_slow_nodes import DELAY_S, three_nodes
 from test_standby import Replicated
@@ -271,7 +271,7 @@ def test_missing_replicas(tmp_path):
 
 @pytest.mark.long
 def test_mixed_versions(tmp_path):
-    older = package_of(LATEST)
+    older = package_of("0.4.0")
     with Pool(tmp_path) as pool:
         pool.node("a")
         old = pool.node("b", package=older, by_command=True)

@@ -9,7 +9,7 @@ import pytest
 from builders import same_package, write_private
 from nodes import MasterProcess, NodeProcess, until
 from pool import CHAIN_BLOCKS, SPEC, keys_of, on_host, put, read
-from releases import LATEST, package_of
+from releases import package_of
 from stored import ALICE, TIMEOUT_S, Stored, members, readiness
 
 import kvstore
@@ -66,9 +66,7 @@ def test_a_sessions_unpin_needs_only_its_nodes_and_leaves_a_later_replicas_kept_
 
 
 @pytest.mark.parametrize("through_master", [False, True])
-@pytest.mark.parametrize(
-    "release", [None, pytest.param(LATEST, marks=[pytest.mark.long, pytest.mark.ci])]
-)
+@pytest.mark.parametrize("release", [None, pytest.param("0.4.0", marks=pytest.mark.long)])
 def test_the_unpin_of_a_pin_that_has_ended_with_its_node_leaves_the_kept_pin(
     cluster, through_master, release
 ):
@@ -110,12 +108,11 @@ def test_a_pin_takes_its_unpin_unless_its_own_store_has_removed_the_block(
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_the_end_of_a_refused_soft_pin_at_an_older_node_sends_no_unpin(cluster, monkeypatch):
     monkeypatch.setenv(
         "KVSTORE_TOKEN_FILE", str(write_private(cluster.folder / "alice", ALICE.decode()))
     )
-    node = cluster.node("a", by_command=True, package=package_of(LATEST))
+    node = cluster.node("a", by_command=True, package=package_of("0.4.0"))
     objects = cluster.objects()
     pin = kvstore.Store.pin  # Patch `pin` so that the object gets a hard pin instead of a soft one.
     monkeypatch.setattr(kvstore.Store, "pin", lambda store, keys: pin(store, keys, keep=True))

@@ -7,7 +7,7 @@ from builders import write_private
 from nodes import MIB, NodeProcess, until
 from pool import CHAIN_BLOCKS, SPEC, Pool, keys_of, put, read
 from relay import Relay
-from releases import LATEST, package_of
+from releases import package_of
 from stored import ALICE, SECRET, TIMEOUT_S, Stored, succeeds
 
 import kvstore
@@ -103,9 +103,8 @@ def test_a_soft_pin_ends_without_its_client(cluster):
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_an_older_node_refuses_a_time_limit_and_its_client_ends_soft_pins(cluster):
-    node = cluster.node("a", by_command=True, package=package_of(LATEST))
+    node = cluster.node("a", by_command=True, package=package_of("0.4.0"))
     made, objects = cluster.store(), cluster.objects()
     put(made, 1)
     with pytest.raises(kvstore.InvalidArgument, match=node.address):

@@ -137,14 +137,14 @@ TEST_CASE("only wire 4 carries the keys of a pool's pieces") {
   CHECK(decode<Reached>(encode(sent, 3), 3).value().pieces.empty());
 }
 
-// The checksums come from release 0.4.0. New messages and fields need a new wire version.
-TEST_CASE("wires 1 to 4 are frozen") {
-  std::array<uint32_t, 4> sums{};
+// The checksums come from release 0.5.0. New messages and fields need a new wire version.
+TEST_CASE("wires 1 to 5 are frozen") {
+  std::array<uint32_t, 5> sums{};
   for_each_message([&](auto example) {
     using Message = decltype(example);
     const auto type = static_cast<uint16_t>(Message::kType);
-    for (uint64_t seed = 0; seed < 80; ++seed) {
-      const auto version = static_cast<uint16_t>(seed < 60 ? 1 + seed % 3 : 4);
+    for (uint64_t seed = 0; seed < 100; ++seed) {
+      const auto version = static_cast<uint16_t>(seed < 60 ? 1 + seed % 3 : 1 + seed / 20);
       if (version < first_version(Message::kType)) continue;
       const Bytes bytes = filled<Message>(seed, version);
       uint32_t& sum = sums[version - 1];
@@ -155,6 +155,7 @@ TEST_CASE("wires 1 to 4 are frozen") {
   CHECK(sums[1] == 402397814U);
   CHECK(sums[2] == 2802671857U);
   CHECK(sums[3] == 2363253952U);
+  CHECK(sums[4] == 2133033863U);
 }
 
 TEST_CASE("a message cut short or with something behind it is none") {

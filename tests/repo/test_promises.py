@@ -24,6 +24,7 @@ from releases import COMMITS, LATEST, package_of
 
 import kvstore
 
+pytestmark = pytest.mark.sample(one_in=1)
 GOLDEN = Path(__file__).resolve().parents[1] / "golden"
 CHART = GOLDEN.parents[1] / "deploy/helm/kvstore"
 IN_CI = pytest.param(LATEST, marks=pytest.mark.ci)
@@ -31,14 +32,14 @@ RELEASES = [*list(COMMITS)[:-1], IN_CI]
 OUR_ARCHIVE = pytest.mark.filterwarnings("ignore:Python 3.14 will:DeprecationWarning")
 
 
-def promised(version):
-    return (GOLDEN / f"surface-{version}.txt").read_text().splitlines()
+def promised(kind):
+    """Returns the latest release's list, which contains every line of the older releases."""
+    return set((GOLDEN / f"{kind}-{LATEST}.txt").read_text().splitlines())
 
 
 def test_every_released_name_argument_flag_route_metric_and_field_is_still_there():
     today = set(run(None, "-m", "surface").splitlines())
-    for version in COMMITS:
-        assert (version, sorted(set(promised(version)) - today)) == (version, [])
+    assert sorted(promised("surface") - today) == []
 
 
 def chart_values(schema, defaults, name="values"):
@@ -56,11 +57,10 @@ def chart_values(schema, defaults, name="values"):
         yield from chart_values(below, defaults.get(key) or {}, f"{name}.{key}")
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
-def test_every_released_value_of_the_chart_is_still_there(version):
+def test_every_released_value_of_the_chart_is_still_there():
     schema = json.loads((CHART / "values.schema.json").read_text())
     today = set(chart_values(schema, yaml.safe_load((CHART / "values.yaml").read_text())))
-    assert sorted(set((GOLDEN / f"chart-{version}.txt").read_text().splitlines()) - today) == []
+    assert sorted(promised("chart") - today) == []
 
 
 def unpack_ssd(version, folder):
@@ -93,6 +93,7 @@ def stored_state(stack, folder, place, version):
         ("0.2.0", "two one"),
         ("0.3.0", "one two"),
         ("0.4.0", "one two"),
+        ("0.5.0", "one two"),
     ],
 )
 def test_the_ssd_folders_of_a_release_open_whole(tmp_path, version, folders):
@@ -111,7 +112,7 @@ def test_the_ssd_folders_of_a_release_open_whole(tmp_path, version, folders):
 
 
 @pytest.mark.parametrize("place", ["file", "etcd"])
-@pytest.mark.parametrize("version", ["0.2.0", "0.3.0", "0.4.0"])
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0", "0.4.0", "0.5.0"])
 def test_a_master_starts_with_the_state_that_the_release_has_stored(tmp_path, place, version):
     """The saved state has a namespace that was cleared twice, and quotas for two tenants.
 
@@ -144,14 +145,18 @@ def test_a_master_starts_with_the_state_that_the_release_has_stored(tmp_path, pl
 
 @OUR_ARCHIVE
 @pytest.mark.parametrize("place", ["file", "etcd"])
-def test_a_node_applies_the_removal_that_the_release_has_stored_for_it(tmp_path, place):
-    """In the saved state, "filler 0" was removed after `kvstore forget` dropped this SSD's node."""
-    unpack_ssd("0.4.0", tmp_path)
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+def test_a_node_applies_the_removal_that_the_release_has_stored_for_it(tmp_path, place, version):
+    """In the saved state, "filler 0" was removed after `kvstore forget` dropped this SSD's node.
+
+    Since 0.5.0 a master refuses an earlier copy of a disk, so each state has its own archive.
+    """
+    unpack_ssd(version if version == "0.4.0" else f"{version}-{place}", tmp_path)
     fillers = versioned_client.fillers()
     del fillers["filler 0"]
     disks = {"ssd": [tmp_path / "one", tmp_path / "two"], "ssd_capacity": "128MiB"}
     with ExitStack() as stack:
-        master = MasterProcess(tmp_path, stored_state(stack, tmp_path, place, "0.4.0"))
+        master = MasterProcess(tmp_path, stored_state(stack, tmp_path, place, version))
         stack.callback(master.kill)
         node = NodeProcess(tmp_path, dram=16 * MIB, master=master.address, **disks)
         stack.enter_context(node)
@@ -188,11 +193,13 @@ def run(package, *arguments):
 
 @pytest.mark.long
 class TestMixedVersions:
-    def test_the_list_is_the_releases_own(self, version, released):
+    def test_the_list_has_the_releases_whole_surface(self, version, released):
         assert run(released, "-c", "import kvstore; print(kvstore.__file__)").startswith(
             str(released)
         )
-        assert run(released, "-m", "surface").splitlines() == promised(version)
+        own = set(run(released, "-m", "surface").splitlines())
+        assert sorted(own - promised("surface")) == []
+        assert version != LATEST or own == promised("surface")
 
     @pytest.mark.parametrize("old_node", [True, False], ids=["old node", "new node"])
     def test_clients_of_both_share_a_node(self, released, tmp_path, monkeypatch, old_node):
@@ -202,7 +209,7 @@ class TestMixedVersions:
             for transport in ("shm", "tcp", "ucx"):
                 exchange(released, node.address, transport)
 
-    @pytest.mark.parametrize("version", [IN_CI])
+    @pytest.mark.parametrize("version", ["0.4.0", IN_CI])
     @pytest.mark.parametrize("upgrade", [True, False], ids=["upgrade", "way back"])
     def test_a_node_takes_over_the_pool_and_the_ssd_of_the_other(self, released, tmp_path, upgrade):
         before, after = (released, None) if upgrade else (None, released)

@@ -11,7 +11,13 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMITS = {"0.1.0": "8dadf6c", "0.2.0": "71d643a", "0.3.0": "1d9a157", "0.4.0": "b4fdcd0"}
+COMMITS = {
+    "0.1.0": "8dadf6c",
+    "0.2.0": "71d643a",
+    "0.3.0": "1d9a157",
+    "0.4.0": "b4fdcd0",
+    "0.5.0": "2c0c973f",
+}
 LATEST = list(COMMITS)[-1]  # CI builds it; the others are left to .ci/long.
 
 

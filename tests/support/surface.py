@@ -1,7 +1,7 @@
 """Prints the public API of the importable kvstore package, one compatibility guarantee per line.
 
-tests/golden/surface-VERSION.txt is this output for a release. An addition makes new lines and
-changes none, unless it moves a positional argument or adds a required one.
+tests/golden/surface-VERSION.txt is this output for the latest release. An addition makes new lines
+and changes none, unless it moves a positional argument or adds a required one.
 """
 
 import collections
@@ -276,6 +276,11 @@ def since_0_4():
         yield from (f"variable {name}" for name in re.findall(VARIABLE, source.read_text()))
 
 
+def since_0_5():
+    """Yields the metrics of the cluster's health."""
+    yield from described(*metrics.health_figures([], [], 0))
+
+
 def surface():
     lines = {*library(), *flags(typer.main.get_command(app)), *metrics_and_routes(), *grpc()}
     if kvstore.__version__ != "0.1.0":
@@ -284,6 +289,8 @@ def surface():
         lines |= {*since_0_3()}
     if kvstore.__version__ not in ("0.1.0", "0.2.0", "0.3.0"):
         lines |= {*since_0_4()}
+    if kvstore.__version__ not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0"):
+        lines |= {*since_0_5()}
     return sorted(lines)
 
 
