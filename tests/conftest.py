@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
+from sample import sample
 
 WORKERS_MAX = 4  # Each pytest worker may use several GiB.
 TIMEOUT_LONG_S = 3600
@@ -48,6 +49,11 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     return min(len(os.sched_getaffinity(0)) + 1, WORKERS_MAX)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    words = "run only a sample of each test's cases, drawn with this seed"
+    parser.addoption("--sample", metavar="SEED", help=words)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     # OpenBLAS threads would otherwise spin in every new process.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -59,11 +65,21 @@ def pytest_unconfigure(config: pytest.Config) -> None:
     os.close(config.stash[STDERR])
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+def deselect(config: pytest.Config, items: list[pytest.Item], left: set[pytest.Item]) -> None:
+    config.hook.pytest_deselected(items=list(left))
+    items[:] = [item for item in items if item not in left]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(
+    config: pytest.Config, items: list[pytest.Item]
+) -> Generator[None, None, None]:
+    yield  # The sample is drawn from the cases that `-m`, `-k` and the other hooks have left.
     if is_plain(config):
         left = {item for item in items if any(map(item.get_closest_marker, ("slow", "deadline")))}
-        config.hook.pytest_deselected(items=list(left))
-        items[:] = [item for item in items if item not in left]
+        deselect(config, items, left)
+    if config.option.sample is not None:
+        deselect(config, items, set(items).difference(sample(items, config.option.sample)))
     for item in items:
         if item.get_closest_marker("deadline"):
             item.add_marker(pytest.mark.flaky(reruns=1, only_rerun="TookTooLong"))
@@ -81,6 +97,8 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
     reasons = Counter(report.longrepr[2] for report in terminalreporter.stats.get("skipped", []))
     for reason, count in reasons.most_common():
         terminalreporter.line(f"{count} skipped: {reason.removeprefix('Skipped: ')}")
+    if config.option.sample is not None:
+        terminalreporter.line(f"Only a sample of the cases ran: --sample={config.option.sample}")
     if is_plain(config):
         terminalreporter.line("Not run: the tests marked slow, deadline or long (CONTRIBUTING.md).")
 

@@ -32,9 +32,12 @@ jobs:
         with:
           fetch-depth: 0 # The latest release is built from the history.
       - run: git config --global --add safe.directory "$PWD"
+      - id: cache
+        shell: bash
+        run: source .ci/run && echo "key=$(cache_key ${{ matrix.part }})" >>"$GITHUB_OUTPUT"
       - uses: actions/cache@v4
         if: matrix.part != 'native'
         with:
           path: ${{ env.KVSTORE_CI_CACHE }}
-          key: ${{ matrix.part }}-${{ hashFiles('.ci/run', '.ci/*.txt', 'examples/**/*.sh', 'examples/vllm/cpu_operations.py', 'tests/support/releases.py') }}
+          key: ${{ steps.cache.outputs.key }}
       - run: bash .ci/run ${{ matrix.part }}

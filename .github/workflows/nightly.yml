@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [engines, between, peers, soaks, races, drill, simulation, versions, hosts, rdma, kubernetes, wheel, packages, aarch64]
+        part: [tables, engines, between, peers, soaks, races, drill, simulation, versions, hosts, rdma, kubernetes, wheel, packages, aarch64]
     container:
       image: python:3.11-bookworm
       options: --privileged --init --shm-size 8g # The tests make network namespaces and mounts.

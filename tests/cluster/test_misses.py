@@ -151,7 +151,7 @@ def test_an_ssd_that_admits_nothing(opened, tmp_path):
     assert_missed(store, 65, "refused_ssd")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_old_departures_are_known_by_a_sample_and_the_oldest_are_forgotten():
     spec = replace(PROMPTS, block_bytes=64)
     rng, payload = np.random.default_rng(1), np.zeros((1024, 64), np.uint8)

@@ -530,6 +530,7 @@ def is_emptied(deployment):
 
 
 @pytest.mark.slow
+@pytest.mark.sample(one_in=8, by="row")
 @pytest.mark.parametrize(("row", "function"), list(cases()))
 def test_contract(deployment, row, function):
     with Trial(deployment, WAIT_FOR_FAULT_S if causes(row, function) else WAIT_S) as trial:

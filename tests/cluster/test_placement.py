@@ -94,7 +94,7 @@ def hit_ratio_over(num_nodes: int, trace: Path) -> tuple[float, float]:
     return hits / summary.blocks, copies.orphaned / copies.evicted_blocks
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.trace
 def test_sixteen_nodes_hit_nearly_as_one_pool_of_their_size(trace_dir: Path) -> None:
     ratio, orphaned = hit_ratio_over(16, trace_dir / "conversation_trace.jsonl.gz")

@@ -101,7 +101,7 @@ def best_hits(keys: list[int], capacity: int) -> int:
     return best
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.trace
 @pytest.mark.parametrize(("trace_name", "policy"), RECORDED)
 def test_recorded_traces_hit_as_in_the_paper_study(

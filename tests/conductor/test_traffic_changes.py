@@ -58,7 +58,7 @@ def later_hit_ratio(policy, capacity, first, second):
     return hits / counted
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.trace
 @pytest.mark.parametrize("capacity", [1000, 2500, 6000])
 @pytest.mark.timeout(600)  # The largest capacity takes a minute, and longer on a busy machine.

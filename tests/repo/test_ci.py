@@ -14,7 +14,7 @@ CI = Path(__file__).resolve().parents[2] / ".ci"
 # These CI steps are replaced by stubs, while the script's real main() runs.
 STEPS = """install_system lint_python lint_cpp type_check analyse_cpp native
 readme_tests checked_pytest build_packages wheel_without_compiler oldest_protobuf
-demo bash pytest python install_debian install_package micromamba test_with make cmake"""
+demo bash pytest python install_debian install_package micromamba test_with make cmake commit"""
 
 
 def run_ci(broken="", script="run", parts="", cache="$work/cache"):
@@ -29,6 +29,35 @@ def run_ci(broken="", script="run", parts="", cache="$work/cache"):
 def test_it_passes_if_every_step_does():
     done = run_ci()
     assert (done.returncode, "=== all passed" in done.stdout) == (0, True), done.stderr
+
+
+def test_the_summary_has_the_peak_use_of_the_disk():
+    growth = r'disk_used_mb() { echo 500; }; demo() { printf "%s\n" 1700 900 >>"$work/disk"; }'
+    assert " 1200 MB of disk at the peak" in run_ci(growth).stdout
+
+
+def test_ci_samples_the_tests_that_the_long_check_runs_whole():
+    script = f"""
+        eval "$(sed -n '/^checked_pytest()/,/^}}/p' '{CI}/run')"
+        commit() {{ echo abc; }}
+        pytest() {{ echo "pytest ${{*:5}}"; }}"""
+    sampled, whole = (
+        re.findall("^pytest (.*)", run_ci(script, *how).stdout, re.MULTILINE)
+        for how in (["run"], ["long", "tables"])
+    )
+    assert len(whole) == 3
+    assert sampled == [f"--sample=abc {arguments}" for arguments in whole]
+
+
+def test_the_workflows_cache_key_names_the_scripts_folders(tmp_path):
+    jobs = yaml.safe_load((CI.parent / ".github/workflows/ci.yml").read_text())["jobs"]
+    (step,) = (each for each in jobs["check"]["steps"] if each.get("id") == "cache")
+    command = ["bash", "-c", step["run"].replace("${{ matrix.part }}", "engines")]
+    environment = os.environ | {"GITHUB_OUTPUT": str(output := tmp_path / "output")}
+    subprocess.run(command, cwd=CI.parent, env=environment, check=True)
+    _, releases, engines = output.read_text().strip().split("-")
+    run_ci(parts="engines", cache=tmp_path / "cache")
+    assert set(os.listdir(tmp_path / "cache")) == {f"releases-{releases}", f"engines-{engines}"}
 
 
 def steps_of(done):
@@ -113,7 +142,7 @@ def test_the_long_check_runs_all_parts_or_those_that_are_named():
             tests = f"pytest() {{ return {status}; }}; checked_pytest() {{ pytest; }}"
             assert run_ci(tests, "long", f"release {engine} 9.9.9").returncode == status
     unknown = run_ci(script="long", parts="peers pears")
-    assert (unknown.returncode, unknown.stdout, "one of: engines" in unknown.stderr) == (
+    assert (unknown.returncode, unknown.stdout, "one of: tables" in unknown.stderr) == (
         2,
         "",
         True,

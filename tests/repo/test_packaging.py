@@ -121,7 +121,6 @@ def test_extension_links_only_the_allowed_libraries():
 
 
 @pytest.mark.long
-@pytest.mark.ci
 def test_import_order_does_not_matter(tmp_path):
     others = [name for name in ("numpy", "torch", "grpc", "pyarrow") if find_spec(name)]
     orders = [order for other in others for order in itertools.permutations(["kvstore", other])]

@@ -146,7 +146,7 @@ def test_a_package_that_fails_is_named(tmp_path):
     assert f"index failed with {tmp_path}" in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_servers_ignore_a_source_tree_in_the_working_folder(tmp_path, monkeypatch):
     (tmp_path / "kvstore").mkdir()
     (tmp_path / "kvstore/__init__.py").write_text("raise ImportError")

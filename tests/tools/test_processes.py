@@ -97,7 +97,7 @@ def test_with_two_replicas_a_cluster_hits_as_one_store_does(kill_node: bool) -> 
     assert report.block_hit_ratio == alone.block_hit_ratio
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.trace
 def test_a_recorded_trace_over_a_cluster(trace_dir: Path) -> None:
     rows = list(read_trace(trace_dir / "conversation_trace.jsonl.gz"))
@@ -107,7 +107,7 @@ def test_a_recorded_trace_over_a_cluster(trace_dir: Path) -> None:
     assert report.block_hit_ratio == pytest.approx(0.3664, abs=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.trace
 @pytest.mark.parametrize(("capacity", "alone"), [(0, 0.3664), (10_000, 0.2116)])
 def test_four_clients_hit_a_recorded_trace_as_one_does(

@@ -144,7 +144,7 @@ TRACE_RATIOS = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.trace
 @pytest.mark.parametrize(("name", "capacity_blocks", "ratio"), TRACE_RATIOS)
 def test_recorded_traces_hit_as_their_authors_lru(
