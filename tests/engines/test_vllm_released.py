@@ -1,7 +1,7 @@
 """Tests that released connectors and the current one compute the same keys for each model kind."""
 
 import pytest
-from releases import package_of
+from releases import LATEST, package_of
 from vllm_engine import NEEDS_VLLM, OLD_VLLM, RELEASE, Engine, assert_same, connector, prompts
 from vllm_models import IMAGE
 
@@ -44,7 +44,8 @@ def engine_of(release, folder, address, **options):
 @pytest.mark.parametrize(
     ("release", "kind"),
     [pytest.param(release, kind, marks=OLD_VLLM) for release in OLDER for kind in KINDS]
-    + [pytest.param("0.4.0", kind, marks=[pytest.mark.ci] * (kind in IN_CI)) for kind in KINDS],
+    + [("0.4.0", kind) for kind in KINDS]
+    + [pytest.param(LATEST, kind, marks=[pytest.mark.ci] * (kind in IN_CI)) for kind in KINDS],
 )
 def test_todays_engine_hits_what_a_release_has_saved(tmp_path, node, release, kind):
     options, requests = KINDS[kind]
@@ -67,6 +68,7 @@ def test_todays_engine_hits_what_a_release_has_saved(tmp_path, node, release, ki
         pytest.param("0.2.0", 0, marks=OLD_VLLM),
         pytest.param("0.3.0", 288, marks=OLD_VLLM),
         ("0.4.0", 288),
+        (LATEST, 288),
     ],
 )
 def test_an_adapters_blocks_hit_if_their_keys_cover_its_bytes(tmp_path, node, release, cached):
