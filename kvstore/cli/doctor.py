@@ -442,7 +442,7 @@ Engines = Annotated[
         metavar="URL",
         help="Check running vLLM or SGLang servers instead; give it once for each. Each one loads "
         "a prompt that the one before it has computed, and must answer as it does without the hit. "
-        "An engine gets about 45 requests of one token, and at most 150.",
+        "An engine gets about 45 requests of one token, and fewer than 150.",
     ),
 ]
 ApiKeyFile = Annotated[

@@ -20,6 +20,7 @@ from typing import Final
 from kvstore.errors import InvalidArgument
 
 _SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
+_PRIVATE: Final = "\0unknown weights "
 _SAMPLES: Final = 64  # Each weight file is sampled at 64 evenly spaced offsets for hashing.
 _SAMPLE_BYTES: Final = 32 << 10
 _TRAINER_STATE_FILES: Final = re.compile(
@@ -67,7 +68,12 @@ def config_facts(name: str, fields: object) -> dict[str, str]:
 
 def private_name() -> str:
     """Returns a name that no other engine has, for weights that nothing else identifies."""
-    return f"unknown weights {os.urandom(16).hex()}"
+    return f"{_PRIVATE}{os.urandom(16).hex()}"
+
+
+def is_private(weights: Identity) -> bool:
+    """Returns whether these weights have a name from `private_name`."""
+    return weights.facts.get('the option "weights"', "").startswith(_PRIVATE)
 
 
 def reads_tokenizer(config: object) -> bool:

@@ -20,6 +20,7 @@ from kvstore.errors import InvalidArgument, KvstoreError
 
 TOP_TOKENS: Final = 10
 _PROBE_S: Final = 5.0
+_METRICS_S: Final = 30.0
 _REQUEST_S: Final = 300.0  # A request may wait in the queue of a busy engine.
 _ANSWER_BYTES_MAX: Final = 32 << 20
 _LOGPROB_MIN: Final = -100.0  # This value stands in for NaN and for minus infinity.
@@ -51,11 +52,13 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Counters:
-    """vLLM's sums over all requests, in tokens. `lost` counts the blocks whose load has failed."""
+    """vLLM's sums over all requests."""
 
-    queried: float
+    queried: float  # vLLM has asked its connectors about this many tokens.
     hit: float
-    lost: float
+    lost: float  # This many blocks have failed to load.
+    # kvstore's connector or tier has loaded this many bytes. It is None if they show no metrics.
+    loaded: float | None
 
 
 class Engine:
@@ -107,23 +110,29 @@ class Engine:
         raise EngineFailed(f"{self.url}{route} gives no log-probabilities: {_excerpt(text)}")
 
     def counters(self) -> Counters | None:
-        """Returns vLLM's counters of external hits, or None if the engine shows none."""
+        """Returns vLLM's counters of external hits, or None for SGLang, whose answers say enough.
+
+        Raises EngineFailed.
+        """
         if self.kind != "vLLM":
             return None
-        try:
-            page = self._call("/metrics", timeout_s=_PROBE_S).decode(errors="replace")
-        except EngineFailed:  # A proxy may hide the page. The caller then relies on `Answer`.
-            return None
-        names = (
-            "external_prefix_cache_queries",
-            "external_prefix_cache_hits",
-            "kvstore_blocks_lost",
+        page = self._call("/metrics", timeout_s=_METRICS_S).decode(errors="replace")
+
+        def samples(name: str, label: str = "") -> list[float]:
+            pattern = rf"(?m)^vllm:{name}_total\{{.*{label}.*\}} (\d+(?:\.\d+)?(?:e\+?\d+)?)$"
+            return [float(number) for number in re.findall(pattern, page)]
+
+        if not (hits := samples("external_prefix_cache_hits")):
+            raise EngineFailed("its /metrics count no hits; start it without --disable-log-stats")
+        loaded = samples("kvstore_loaded_bytes")
+        loaded += samples("kv_offload_tiering_read_bytes", ":KvstoreTier")
+        return Counters(
+            sum(samples("external_prefix_cache_queries")),
+            sum(hits),
+            sum(samples("kvstore_blocks_lost")),
+            # A tier's counters appear only once they are above 0.
+            sum(loaded) if loaded or "vllm:kv_offload_tiering_" in page else None,
         )
-        number = r"(\d+(?:\.\d+)?(?:e\+?\d+)?)"
-        found = [
-            re.findall(rf"(?m)^vllm:{name}_total(?:{{.*}})? {number}$", page) for name in names
-        ]
-        return Counters(*(sum(map(float, each)) for each in found)) if found[1] else None
 
     def reset_cache(self) -> None:
         """Empties the engine's own prefix cache, but not the store. Raises EngineFailed."""

@@ -38,7 +38,7 @@ _ENDING_TOKENS: Final = 12
 _TOKEN_IDS: Final = range(1000, 2000)  # Tokenizers keep their special tokens outside this range.
 _COMPARED_TOKENS: Final = 5
 _SAVE_WAITS_S: Final = (1.0, 5.0)  # A writer gets this long to save, at the first and later tries.
-# In 2 x 30 runs on bfloat16 engines beside other traffic, a sound hit stayed below 2 x the noise.
+# A sound hit is one more sample of the noise, so the tolerance leaves room for its spread.
 _TIMES_NOISE: Final = 4.0
 # An engine can repeat itself exactly, and yet round otherwise than its writer's GPU or ranks do.
 _SHARE_OF_UNRELATED: Final = 0.02
@@ -82,18 +82,20 @@ def check_hit(
     if room < _PROMPT_TOKENS_MIN:
         return replace(unknown, why=f"the engines take too short prompts ({room} tokens)")
 
-    def attempt(tokens: int, wait_s: float) -> Result:
+    def attempt(tokens: int, wait_s: float, refused: Result | None = None) -> Result:
         say(f"{reader.url} loads {min(tokens, room):,} tokens that {writer.url} computes")
         try:
             return _Trial(writer, reader, min(tokens, room)).run(wait_s)
-        except (EngineFailed, _CannotTell) as error:
+        except EngineFailed as error:
+            return refused or replace(unknown, why=str(error))
+        except _CannotTell as error:
             return replace(unknown, why=str(error))
 
     result = attempt(PROMPT_TOKENS, _SAVE_WAITS_S[0])
-    if result.verdict == "shares nothing":
-        longer = attempt(_LONG_PROMPT_TOKENS, _SAVE_WAITS_S[1])
+    if result.verdict != "differs" and _is_short(result):
         # An engine may have less memory than its longest prompt needs, and refuse the longer one.
-        result = longer if longer.hit_tokens else result
+        longer = attempt(_LONG_PROMPT_TOKENS, _SAVE_WAITS_S[1], refused=result)
+        result = result if longer.hit_tokens == 0 else longer
     if result.verdict == "differs":
         again = attempt(result.prompt_tokens - _ENDING_TOKENS, _SAVE_WAITS_S[1])
         if again.verdict != "differs":
@@ -117,7 +119,7 @@ class _Trial:
         try:
             self._writer.ask(self._prompt)
         except EngineFailed as error:
-            raise _CannotTell(f"the writer fails: {error}") from None
+            raise EngineFailed(f"the writer fails: {error}") from None
         saved_s = time.monotonic() + wait_s
         cold = self._answers(self._prompt, _salt())
         if cold[0].cached:
@@ -179,9 +181,16 @@ class _Trial:
             raise _CannotTell(
                 "it does not report hits; start it with --enable-prompt-tokens-details"
             )
-        if tokens and stored is not None and stored <= 0:
+        if before is not None and after is not None and stored:
+            # The engine's own offloading also gives external hits, and a reset does not empty it.
+            if after.loaded is None:
+                stored *= self._writer is not self._reader
+            elif after.loaded <= (before.loaded or 0):
+                stored = 0
+        if tokens and (stored or 0) <= 0:
             raise _CannotTell(
-                "it found the prompt in its own cache, so both URLs may reach one engine"
+                "nothing shows that the store supplied its hit, which may come from its own "
+                "caches. Name a second engine, and check that the URLs do not reach the same one"
             )
         return answer, tokens
 
@@ -198,10 +207,19 @@ def judge(result: Result, distance: float, noise: float, unrelated: float) -> Re
             "compare their weights and settings, and report it if they are equal"
         )
         return replace(result, verdict="differs", why=why)
+    if _is_short(result):
+        why = (
+            "less than half of the prompt hit; check that the store has room, and the writer's log"
+        )
+        return replace(result, verdict="cannot tell", why=why)
     if unrelated <= 2 * tolerance:
         why = "its own noise is so large that it would hide wrong KV"
         return replace(result, verdict="cannot tell", why=why)
     return replace(result, verdict="agrees")
+
+
+def _is_short(result: Result) -> bool:
+    return result.hit_tokens is not None and 2 * result.hit_tokens < result.prompt_tokens
 
 
 def _salt() -> str:

@@ -1,7 +1,8 @@
 """Finds in an engine's source the settings that its indexers and KV writers read.
 
 The search starts at each class of an indexer or compressor, and at each function that writes KV
-into pages. It follows the functions and constants that those use, also into the engine's other
+into pages. From such a function it also reaches the constructor's statements that set an attribute
+which it uses. It follows the functions and constants that those use, also into the engine's other
 modules, and collects every attribute name and string on the way. No engine is imported.
 """
 
@@ -18,6 +19,22 @@ WRITER = (
 )
 # A setting is read in the code itself, in a function that it calls, or in one that this calls.
 DEPTH = 2
+
+
+def _kept_for(writer, constructor):
+    """Returns the statements of a constructor that set an attribute which `writer` uses."""
+
+    def attributes(node, context):
+        return {
+            each.attr
+            for each in ast.walk(node)
+            if isinstance(each, ast.Attribute)
+            and isinstance(each.ctx, context)
+            and getattr(each.value, "id", "") == "self"
+        }
+
+    used = attributes(writer, ast.Load)
+    return [each for each in getattr(constructor, "body", ()) if used & attributes(each, ast.Store)]
 
 
 class Source:
@@ -57,7 +74,7 @@ class Source:
     def _starts(self):
         for path in sorted(self._package.rglob("*.py")):
             parts = path.relative_to(self._package.parent).with_suffix("").parts
-            if {"test", "multimodal_gen", "third_party"} & {*parts}:
+            if {"test", "multimodal_gen", "third_party", "kv_connector"} & {*parts}:
                 continue
             if not re.search(rf"class {INDEXER}|def {WRITER}\(", path.read_text()):
                 continue
@@ -66,9 +83,12 @@ class Source:
                 if isinstance(node, ast.ClassDef) and re.fullmatch(INDEXER, node.name):
                     yield "indexer", module, node
                     continue
-                for each in node.body if isinstance(node, ast.ClassDef) else [node]:
-                    if isinstance(each, ast.FunctionDef) and re.fullmatch(WRITER, each.name):
-                        yield "writer", module, each
+                body = node.body if isinstance(node, ast.ClassDef) else [node]
+                functions = {each.name: each for each in body if isinstance(each, ast.FunctionDef)}
+                for name, writer in functions.items():
+                    if re.fullmatch(WRITER, name):
+                        for each in (writer, *_kept_for(writer, functions.get("__init__"))):
+                            yield "writer", module, each
 
     def _words(self, module, node, depth, seen):
         if isinstance(node, tuple):
@@ -100,7 +120,7 @@ class Source:
         try:
             for kind, module, node in self._starts():
                 for word in self._words(module, node, DEPTH, seen[kind]):
-                    found[kind].setdefault(word, f"{module}.{node.name}")
+                    found[kind].setdefault(word, f"{module}:{node.lineno}")
         finally:
             gc.enable()
         return found

@@ -355,6 +355,8 @@ def check_keys_follow_the_weight_files_and_the_settings():
         for extra, shares in (({}, False), ({"weights": "step 7"}, True)):
             save(backend(pool, extra=extra), keys, 1)
             assert backend(pool, extra=extra).exists(keys[0]) == shares, from_others
+    # Only the first rank would save these latents, under a name that the others do not have.
+    assert backend(mla("page_first"), extra={}, tp_size=2).batch_set_v1(keys, slots(1)) == [False]
 
 
 def check_later_releases_ignore_unloaded_files_and_explain_names_them():
@@ -452,6 +454,11 @@ def check_variables_separate_if_they_may_change_the_kv():
             mock.patch.dict(os.environ, environment),
         ):
             assert backend(pool).exists(keys[0]) == shares, environment
+    for layout, shares in (("nhd", True), ("vectorized_5d", False)):
+        with mock.patch.dict(os.environ, SGLANG_AITER_KV_CACHE_LAYOUT=layout):
+            save(backend(pool), keys, 1)
+            with mock.patch.dict(os.environ, SGLANG_USE_AITER="1"):
+                assert backend(pool).exists(keys[0]) == shares, layout
     sparse = SimpleNamespace(architectures=["DeepseekV32ForCausalLM"], index_topk=512)
     model = SimpleNamespace(hf_config=sparse)
     for threshold, shares in (("512", True), ("2048", False)):

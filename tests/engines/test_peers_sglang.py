@@ -193,8 +193,12 @@ def test_the_doctor_finds_that_servers_agree_unless_other_weights_have_their_nam
     key = write_private(tmp_path / "key", KEY)
     with ExitStack() as stack:
         servers = [
-            stack.enter_context(Server(tmp_path, model, backend, f"--admin-api-key={KEY}"))
-            for model in (models[0], models[0], tuned)
+            stack.enter_context(Server(tmp_path, model, backend, f"--admin-api-key={KEY}", *flags))
+            for model, *flags in (
+                (models[0],),
+                (models[0], "--hicache-host-memory-mode=buffer_only"),
+                (tuned,),
+            )
         ]
         urls = [server.ready().url for server in servers]
         results = examine_engines(urls, key, may_reset=False)

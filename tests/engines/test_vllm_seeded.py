@@ -20,19 +20,20 @@ FRESH_S = 20 * 60
 
 
 @pytest.fixture(scope="module")
-def trial(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("rig")
-    with running_rig(folder, "vllm_seeded.py") as rig:
-
-        def run(kind, seed, *, alone=False):
-            print(f"seed {seed} on {kind} layers")
-            if alone:
-                return Counter(rig("trial", kind, "", seed))
-            # The pool never fills, so no eviction in the background changes a seed's course.
-            with NodeProcess(folder, dram=256 * MIB) as node:
-                return Counter(rig("trial", kind, node.address, seed))
-
+def rig(tmp_path_factory):
+    with running_rig(tmp_path_factory.mktemp("rig"), "vllm_seeded.py") as run:
         yield run
+
+
+@pytest.fixture
+def trial(rig, tmp_path):
+    def run(kind, seed):
+        print(f"seed {seed} on {kind} layers")
+        # The pool never fills, so no eviction in the background changes a seed's course.
+        with NodeProcess(tmp_path, dram=256 * MIB) as node:
+            return Counter(rig("trial", kind, node.address, seed))
+
+    return run
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -42,8 +43,16 @@ def test_random_traffic_gets_right_pages_in_its_turn_and_leaves_nothing(trial, k
     assert all(seen[each] for each in ("loads", "preemptions", "tokens found again"))
 
 
-def test_vllm_alone_keeps_the_same_rules(trial):
-    assert trial("full", SEEDS[0], alone=True)["preemptions"]
+def test_vllm_alone_keeps_the_same_rules(rig):
+    assert rig("trial", "full", "", SEEDS[0])["preemptions"]
+
+
+def test_a_whole_batch_starts_with_answers_that_are_true_by_then(rig, node):
+    assert rig("outdated_answers", "full", node.address) == {
+        "preempted by a reset": [[64], 40],
+        "evicted in the queue": [[0], 0],
+        "stored under new weights": [[64], 40],
+    }
 
 
 @pytest.mark.long

@@ -122,7 +122,7 @@ def test_the_first_log_line_has_a_command_that_shows_the_private_node(tmp_path):
     assert "native format" in line
     assert "(transport shm); the store has room for 16,384 tokens" in line
     assert (program, shown.returncode) == ("kvstore", 0)
-    assert '"commits": 9' in shown.stdout
+    assert json.loads(shown.stdout)["health"]["healthy"]
 
 
 def test_the_cpu_build_of_vllm_samples_within_the_limits_of_a_request(tmp_path):

@@ -32,6 +32,7 @@ import vllm_rig as rig
 # isort: split
 import numpy as np
 from vllm import SamplingParams
+from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.kv_cache_interface import MambaSpec
 from vllm.v1.outputs import ModelRunnerOutput
@@ -39,6 +40,7 @@ from vllm.v1.request import Request, RequestStatus
 from vllm_shapes import CASES, FULL, QWEN3, QWEN35, WINDOW, Case, attention
 
 import kvstore
+from kvstore.integrations.vllm.scheduler.lookups import Lookups
 from kvstore.paged.group_match import GroupMatcher
 from kvstore.paged.groups import GroupKeys
 
@@ -151,9 +153,12 @@ class Trial(rig.Engine):
         for worker in self.workers:
             assert {group.kind for group in worker._store.spec.groups} == set(case.groups.split())
             worker._cache = LateCache(self, worker._cache, worker._store)
+        # A wait within a step ends after a few looks at the clock.
+        clock = SimpleNamespace(monotonic=lambda: self.now * STEP_S, sleep=lambda _: None)
+        clock.perf_counter = partial(next, itertools.count(1.0, 0.003))
         for name, module in list(sys.modules.items()):
             if name.startswith("kvstore.integrations.vllm.scheduler"):
-                module.time = SimpleNamespace(monotonic=lambda: self.now * STEP_S)
+                module.time = clock
         self.load_weights(0)
         self.reset()
 
@@ -376,6 +381,47 @@ def trial(case, address, seed):
         traffic.ask_the_store()
     engine.check_nothing_is_held()
     return engine.counts | Counter(requests=len(traffic.names), steps=engine.now)
+
+
+def outdated_answers(case, address):
+    """Returns where requests start whose first answers have become untrue, and the loads begun."""
+    options = case.options | {"max_num_seqs": 40, "num_gpu_blocks_override": 400}
+    engine = Trial(case._replace(options=options | {"max_num_batched_tokens": 4096}), address, 0)
+    engine.faulty, found = False, {}
+    sys.modules[Lookups.__module__]._STEP_WAIT_S = 3600
+    prompts = [[number] * 70 for number in range(10, 50)]
+
+    def starts(names):
+        engine.counts.clear()
+        engine.settle()
+        return [sorted({engine.first_tokens[name] for name in names}), engine.counts["loads"]]
+
+    names = [engine.send(prompt, 20) for prompt in prompts]
+    for _ in range(10):
+        engine.step()
+    engine.reset()
+    found["preempted by a reset"] = starts(names)
+
+    engine.reset()
+    names = [engine.send(prompt, 1) for prompt in prompts]
+    engine.scheduler.set_pause_state(PauseState.PAUSED_NEW)
+    engine.step()
+    store = engine.workers[0]._store
+    store.remove(kvstore.Keys(b"".join(bytes(each.key) for each in store.list())))
+    for _ in range(30):
+        engine.step()
+    engine.scheduler.set_pause_state(PauseState.UNPAUSED)
+    found["evicted in the queue"] = starts(names)
+
+    engine.load_weights(1)
+    engine.reset()
+    names = [engine.send(prompt, 1) for prompt in prompts]
+    engine.scheduler.set_pause_state(PauseState.PAUSED_NEW)
+    engine.step()
+    engine.load_weights(0)
+    engine.scheduler.set_pause_state(PauseState.UNPAUSED)
+    found["stored under new weights"] = starts(names)
+    return found
 
 
 if __name__ == "__main__":

@@ -81,18 +81,18 @@ class Server:
                 words.append("--" + name.replace("_", "-") + ("" if value is True else f"={value}"))
         self._process.send("serve", words=words, core=core)
 
-    def wait(self):
-        """Waits until the server's metrics show which store it uses."""
+    def wait(self, ready="vllm:kvstore_info{"):
+        """Waits until the server's metrics have the text `ready`, by default the store's label."""
 
-        def ready():
+        def is_ready():
             # The `serve` call returns only if the server has exited.
             assert not self._process.answered(), self.log()[-9000:]
             time.sleep(0.2)
             with suppress(OSError):
-                return "vllm:kvstore_info{" in page(f"{self.url}/metrics")
+                return ready in page(f"{self.url}/metrics")
             return False
 
-        until(ready, 400)
+        until(is_ready, 400)
         if self._pipelined:  # The CPU build skips this warm-up, which later stages need.
             body = json.dumps({"method": "execute_dummy_batch"}).encode()
             page(Request(f"{self.url}/collective_rpc", body, {"Content-Type": "application/json"}))

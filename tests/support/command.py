@@ -15,13 +15,15 @@ def environment(**changes: str) -> dict[str, str]:
     return {**kept, "COLUMNS": "80", **changes}
 
 
-def run_process(*arguments: object, **variables: str) -> subprocess.CompletedProcess[str]:
+def run_process(
+    *arguments: object, timeout_s: float = 60, **variables: str
+) -> subprocess.CompletedProcess[str]:
     """Runs `kvstore` with extra environment `variables`, and captures its output."""
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     words = ["-m", "kvstore", *arguments]
     with WarmPython(words, env=same_package(environment(**variables)), **pipes) as process:
         try:
-            said = process.communicate(timeout=60)
+            said = process.communicate(timeout=timeout_s)
         finally:
             process.kill()
     return subprocess.CompletedProcess(process.args, process.returncode, *said)

@@ -15,7 +15,7 @@ from ports import free_port
 
 from kvstore import InvalidArgument
 from kvstore.cli.doctor_engines import examine_engines
-from kvstore.qualify import engine_api
+from kvstore.qualify import engine_api, engine_hits
 from kvstore.qualify.engine_hits import Result, judge
 
 MODELS = json.dumps({"data": [{"id": "m", "owned_by": "vllm", "max_model_len": 4096}]})
@@ -98,6 +98,21 @@ def test_no_cache_is_reset_without_the_flag_and_a_strange_answer_is_no_verdict(t
             examine_engines([url, f"{url}/"], None, may_reset=False)
         with pytest.raises(InvalidArgument, match="one line"):
             examine_engines([url], write_private(tmp_path / "key", "a\nb"), may_reset=False)
+
+
+def test_a_vllm_without_counters_cannot_agree(monkeypatch):
+    monkeypatch.setattr(engine_hits, "_SAVE_WAITS_S", (0, 0))
+    answer = {"usage": {}, "choices": [{"logprobs": {"top_logprobs": [{"token_id:1": -0.5}]}}]}
+    pages = {"/v1/models": (200, MODELS), "/v1/completions": (200, json.dumps(answer))}
+    with fake_server(pages | {"/metrics": (200, ""), "/reset_prefix_cache": (200, "")}) as (url, _):
+        (result,) = examine_engines([url], None, may_reset=True)
+    assert result.verdict == "cannot tell"
+    assert "--disable-log-stats" in result.why
+
+
+def test_a_short_hit_can_differ_but_not_agree():
+    short = Result("a", "b", "cannot tell", prompt_tokens=2612, hit_tokens=1024)
+    assert [judge(short, x, 0.01, 3.0).verdict for x in (0.01, 1.0)] == ["cannot tell", "differs"]
 
 
 @pytest.mark.slow

@@ -36,6 +36,7 @@ from kvstore.integrations.sglang.chains import Chains, Tail
 from kvstore.integrations.sglang.internals import cached_tokens, guarded, storage_metrics
 from kvstore.integrations.sglang.pages import Pages, restorable
 from kvstore.integrations.sglang.weights import generation, identify
+from kvstore.integrations.weights import is_private
 from kvstore.types import Status
 
 _log = logging.getLogger("kvstore.sglang")
@@ -80,6 +81,8 @@ class KvstoreHiCache(HiCacheStorage):
             tenant=connection.tenant,
             block_bytes=None,
         )
+        # Each rank draws its own private name, so it would never find what another rank saves.
+        self._ranks_apart = is_private(weights) and storage_config.tp_size > 1
         self._store = connection.connect(spec)
         first = storage_config.tp_rank == 0
         self._described = connection.describe(spec, weights.facts) if first else None
@@ -218,7 +221,8 @@ class KvstoreHiCache(HiCacheStorage):
         `prefix` holds the hashes of the prompt's earlier pages, which should not be evicted before
         the new ones. It is None if the pages do not depend on each other.
         """
-        if not keys or self._stale() or not pages.block_bytes:
+        useless = self._ranks_apart and self._pools["kv"].replicated
+        if not keys or self._stale() or useless or not pages.block_bytes:
             return [not pages.block_bytes] * len(keys or ())
         began = time.perf_counter()
         chain, skip = _chain(pages, prefix or (), keys)

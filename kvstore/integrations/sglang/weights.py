@@ -29,7 +29,7 @@ from kvstore.integrations.sglang.settings import (
 )
 from kvstore.integrations.sglang.variables import NEUTRAL as NEUTRAL_VARIABLES
 from kvstore.integrations.sglang.versions import SGLANG
-from kvstore.integrations.sglang.writers import BACKENDS, OF_CODED_PAGES
+from kvstore.integrations.sglang.writers import BACKENDS, OF_CODED_PAGES, activating
 from kvstore.integrations.weights import (
     Identity,
     choice_facts,
@@ -105,7 +105,7 @@ def _server_facts() -> list[tuple[str, str]]:
     values, defaults = arguments()
     neutral = NEUTRAL - separating_by_model(values, model_fields)
     settings = unknown_settings(values, defaults, known=KEYED | neutral | neutral_by_value(values))
-    settings += unknown_settings(*variables(NEUTRAL_VARIABLES), known=())
+    settings += unknown_settings(*variables(NEUTRAL_VARIABLES - activating()), known=())
     if settings:  # Log only the names of the settings, because their values may be secret.
         names = ", ".join(each.partition("=")[0] for each in settings)
         _log.warning("kvstore shares pages only with servers that agree in %s", names)

@@ -11,6 +11,7 @@ neutral must stand here.
 
 from __future__ import annotations
 
+import os
 from typing import Final
 
 # These arguments and variables are in the name of each coded page, unless they have their default.
@@ -34,13 +35,23 @@ HARMLESS: Final = {
         SGLANG_DSA_FUSE_TOPK SGLANG_DSA_INDEXER_BF16_LOGITS SGLANG_DSA_TOPK_BROADCAST
         SGLANG_DSA_TOPK_FLASHINFER_DETERMINISTIC SGLANG_DSA_TOPK_FLASHINFER_TIE_BREAK
         SGLANG_FP8_PAGED_MQA_LOGITS_TORCH SGLANG_OPT_DSV4_NONPAGED_INDEXER
-        SGLANG_OPT_DSV4_NONPAGED_INDEXER_MIN_QUERY_TOKENS SGLANG_OPT_USE_PREFILL_LITE_TOPK
-        SGLANG_OPT_USE_TILELANG_INDEXER SGLANG_TOPK_V2_MODE dsa_paged_mqa_logits_backend
-        dsa_topk_backend
+        SGLANG_OPT_DSV4_NONPAGED_INDEXER_MIN_QUERY_TOKENS SGLANG_OPT_USE_AITER_INDEXER
+        SGLANG_OPT_USE_PREFILL_LITE_TOPK SGLANG_OPT_USE_TILELANG_INDEXER SGLANG_TOPK_V2_MODE
+        dsa_paged_mqa_logits_backend dsa_topk_backend
     """,
     "It sizes the buffer for the scores, or the queries of a step.": """
         SGLANG_DSA_MQA_LOGITS_FREE_MEM_FRACTION SGLANG_DSV4_FP4_LOGITS_BUDGET_MB mem_fraction_static
         speculative_num_draft_tokens
+    """,
+    "It sizes the workspace of a replayed window, which is not stored.": """
+        chunked_prefill_size cuda_graph_config enable_two_batch_overlap
+    """,
+    "It selects another kernel that copies the same bytes to the same slots.": """
+        SGLANG_NPU_USE_SCATTER_PA_KV_CACHE SGLANG_NPU_USE_TRITON_PREFIX_KV_CACHE_STORE
+        SGLANG_OPT_USE_MINIMAX_FUSED_KV_INDEX_STORE
+    """,
+    "It separates coded pages above. Plain pages depend on it only as `activating` says.": """
+        SGLANG_HACK_FLASHMLA_BACKEND SGLANG_USE_AITER
     """,
     "It moves the same operations to other ranks or streams, or reorders an all-gather.": """
         SGLANG_NPU_USE_MULTI_STREAM SGLANG_USE_AG_AFTER_QLORA cp_strategy enable_prefill_cp
@@ -54,7 +65,13 @@ HARMLESS: Final = {
         SGLANG_JIT_LOG_RESOURCE_USAGE
     """,
     "It says how the host pool is allocated and filled. The pool's layout is in a page's name.": """
-        hicache_host_memory_mode hicache_io_backend hicache_storage_backend_extra_config
+        hicache_host_memory_mode hicache_io_backend hicache_storage_backend_extra_config nnodes
     """,
     "The code reads a tensor's device. The kind of GPU is in each coded page's name.": "device",
 }
+
+
+def activating() -> set[str]:
+    """Returns the neutral variables that decide whether a requested layout takes effect."""
+    layout = os.environ.get("SGLANG_AITER_KV_CACHE_LAYOUT", "nhd")
+    return set() if layout.lower() == "nhd" else {"SGLANG_USE_AITER"}

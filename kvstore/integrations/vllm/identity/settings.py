@@ -155,12 +155,12 @@ READ_BY_WRITERS: Final = {
     ),
     "It sizes the buffers for scores and for gathered keys.": (
         "VLLM_SPARSE_INDEXER_MAX_LOGITS_MB max_model_len scheduler_config "
-        "sparse_mla_prefill_workspace_factor"
+        "sparse_mla_prefill_workspace_factor tq_max_kv_splits_for_cuda_graph"
     ),
     "It says where layers are registered and compiled kernels are kept.": (
         "VLLM_CACHE_ROOT VLLM_USE_LAYERNAME compilation_config"
     ),
-    "The backend that vLLM resolves from it is in the name of each coded page.": "backend",
+    "The backend that vLLM resolves from it is in the name of an indexer's pages.": "backend",
     "The code reads a tensor's device, and not the one that weights are loaded to.": "device",
     "It decides whether a window is stored or replayed, which shows in the KV groups.": (
         "kv_transfer_config"

@@ -2,8 +2,9 @@
 
 vLLM lets later requests pass one whose connector has no answer, and gives them the pages that it
 was waiting for. So only a request's first lookup may hold it back. Later lookups run in the
-background, and the last answer stands until the next one arrives. An outdated answer is safe: it
-can only miss a block, or start a load that fails.
+background. If vLLM wants to start a request whose answer is outdated, the step waits a few
+milliseconds for a new one. After that the last answer stands, which is safe: it can only miss a
+block, or start a load that fails.
 
 Only the scheduler's thread may use this module.
 """
@@ -11,9 +12,10 @@ Only the scheduler's thread may use this module.
 from __future__ import annotations
 
 import itertools
+import math
 import time
 from collections import OrderedDict
-from typing import Final
+from typing import Any, Final
 
 from vllm.logger import init_logger
 
@@ -28,13 +30,21 @@ _log = init_logger("vllm.kvstore")
 _STALE_S: Final = 1.0  # If a lookup's result is older than this, the store is asked again.
 # Only the requests that will start next are renewed, so a long queue adds no load on the master.
 _RENEWED_MAX: Final = 16
+_OUTDATED_S: Final = (
+    2 * _STALE_S
+)  # The renewals in the background keep an answer younger than this.
+_STEP_WAIT_S: Final = 0.02  # In all, a step waits at most this long to replace outdated answers.
+_POLL_S: Final = 0.0001
 
 
 class Lookups:
     """Runs the prefix lookups, and promotes the blocks that they find on SSD."""
 
-    def __init__(self, link: Link, rules: hits.Rules, chains: KeyChains) -> None:
+    def __init__(self, vllm_config: Any, link: Link, rules: hits.Rules, chains: KeyChains) -> None:
         self._link, self._rules, self._chains = link, rules, chains
+        self._batch_requests: int = vllm_config.scheduler_config.max_num_seqs
+        self._recomputes = vllm_config.kv_transfer_config.kv_load_failure_policy == "recompute"
+        self._wait_until: float | None = None  # It is None until this step has begun to wait.
         # These requests have neither loaded nor run yet. They are in the order of vLLM's queue.
         self._queue = OrderedDict[str, Tracked]()
         # `_prefetch` will check whether these requests have blocks to prefetch from SSD.
@@ -60,13 +70,32 @@ class Lookups:
         self._renew(tracked)
         return tracked.lookup.answered
 
+    def current_match(self, tracked: Tracked) -> hits.Hits | None:
+        """Returns the answer with which a request starts now, or None to load nothing.
+
+        REQUIRES: `has_answer` has just returned True.
+        """
+        if _is_outdated(tracked) and self._wait_until is None:
+            self._wait_until = time.perf_counter() + _STEP_WAIT_S
+            # The step may admit a whole batch, whose lookups can share one round trip.
+            self.renew_front(self._batch_requests, until=self._wait_until)
+        while _is_outdated(tracked) and time.perf_counter() < (self._wait_until or 0):
+            time.sleep(_POLL_S)
+            self._renew(tracked)
+        # Under vLLM's default policy, a load of blocks that have been evicted fails the request.
+        return tracked.lookup.match if self._recomputes or not _is_outdated(tracked) else None
+
     def tend(self) -> None:
-        """Does the work of one step: it renews answers at the queue's front, and prefetches."""
+        """Ends a step: it renews the answers at the queue's front, and prefetches."""
+        self._wait_until = None
         self.renew_front()
         self._prefetch()
 
-    def renew_front(self) -> None:
-        for tracked in itertools.islice(self._queue.values(), _RENEWED_MAX):
+    def renew_front(self, count: int = _RENEWED_MAX, until: float = math.inf) -> None:
+        """Renews the stale answers of the next `count` requests, but not after the time `until`."""
+        for tracked in itertools.islice(self._queue.values(), count):
+            if time.perf_counter() >= until:
+                return
             # A streaming session may take back its last token, so it is hashed only on vLLM's call.
             if not tracked.request.resumable:
                 self._renew(tracked)
@@ -74,6 +103,7 @@ class Lookups:
     def forget(self, tracked: Tracked) -> None:
         """Drops the keys and the answer of earlier weights. The request keeps its place."""
         tracked.keys = tracked.lookup.pending = tracked.lookup.match = None
+        tracked.lookup.match_asked_s = -math.inf
 
     def _renew(self, tracked: Tracked) -> None:
         if self._link.store is None or not tracked.has_keys:
@@ -112,7 +142,7 @@ class Lookups:
         if not pending.done():
             return False
         lookup.pending, lookup.match, lookup.answered = None, None, True
-        lookup.match_asked_s = lookup.asked_s
+        lookup.match_asked_s, lookup.match_asked_at = lookup.asked_s, lookup.asked_at
         try:
             self._take_match(tracked, pending)
         # A lookup can fail, for example if a new node rejects the engine's auth token.
@@ -148,3 +178,10 @@ class Lookups:
     def close(self) -> None:
         """Stops the thread that sends prefetches."""
         self._prefetches.close()
+
+
+def _is_outdated(tracked: Tracked) -> bool:
+    """Returns whether a request's answer is old, or precedes a preemption or new weights."""
+    lookup = tracked.lookup
+    preempted = lookup.match_asked_at != tracked.request.num_preemptions
+    return preempted or time.monotonic() - lookup.match_asked_s > _OUTDATED_S

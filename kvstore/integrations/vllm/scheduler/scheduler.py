@@ -59,7 +59,7 @@ class Scheduler:
         self.trust.model_config = vllm_config.model_config
         self._link = link = Link(vllm_config, kv_cache_config, options)
         chains = KeyChains(vllm_config, link, rules, self.trust.weights)
-        self._lookups = Lookups(link, rules, chains)
+        self._lookups = Lookups(vllm_config, link, rules, chains)
         self._loads = Loads(vllm_config, link, rules, chains, sync=options.sync)
         self._saves = Saves(vllm_config, link, rules, chains)
         self._handovers = Handovers(vllm_config, options, link, rules, self._lookups, self.trust)
@@ -122,7 +122,9 @@ class Scheduler:
         if self._handovers.keeps_waiting(tracked):
             return None, False
         # vLLM repeats this call after a failed load, which would only fail again.
-        if not tracked.has_keys or tracked.has_loaded or (match := tracked.lookup.match) is None:
+        if not tracked.has_keys or tracked.has_loaded:
+            return 0, False
+        if (match := self._lookups.current_match(tracked)) is None:
             return 0, False
         tracked.saved.tokens = stored = match.in_blocks()
         if tracked.handover.announces:

@@ -35,6 +35,7 @@ class Lookup:
     answered: bool = False
     match: hits.Hits | None = None  # This is the latest answer. It is None for a failed lookup.
     match_asked_s: float = 0.0  # The lookup that gave the latest answer began at this time.
+    match_asked_at: int = 0  # This was `request.num_preemptions` at that time.
     asked_s: float = 0.0
     asked_at: int = 0  # This was `request.num_preemptions` when the latest lookup began.
     counted: bool = False  # If true, the store's hit statistics already include this request.
