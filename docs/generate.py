@@ -189,6 +189,8 @@ def python_names() -> Iterator[str]:
             yield from ("", f"## {name}", *_text(value))
             if not _extends_public(value):
                 yield from (*_fields(value), *_members(value))
+    yield from ("", "## Constants", "")
+    yield f"`kvstore.BATCH_BLOCKS_MAX` is {kvstore.BATCH_BLOCKS_MAX:,}, the most keys of one call."
     yield from ("", "## Errors", "", "| error | is a | meaning |", "| --- | --- | --- |")
     for error in errors:
         bases = ", ".join(f"`{base.__name__}`" for base in error.__bases__)

@@ -102,7 +102,8 @@ def test_ccache_is_used_only_if_it_works(tmp_path, works):
     command = ["cmake", "-S", ROOT, "-B", tmp_path / "build", "-G", "Ninja"]
     done = subprocess.run(command, env=os.environ | {"PATH": path}, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert (f"LAUNCHER = {ccache}" in (tmp_path / "build/build.ninja").read_text()) == works
+    rules = "".join(each.read_text() for each in (tmp_path / "build").rglob("*.ninja"))
+    assert (f"= {ccache}" in rules) == works
     assert ("denied" in done.stderr) != works
 
 
