@@ -15,7 +15,8 @@ def started(folder, **options):
         engine.generate(prompts(40), tokens=1)
         log = engine.log()
     plain = log.replace(",", "")
-    store, own = re.search(r"holds (\d+) tokens and the engine's own cache (\d+)", plain).groups()
+    sizes = re.search(r"room for (\d+) tokens and the engine's own cache for (\d+)", plain)
+    store, own = sizes.groups()
     assert f"KV cache size: {own} tokens" in plain
     return log, int(store) / int(own)
 
