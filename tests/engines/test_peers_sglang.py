@@ -4,6 +4,7 @@ examples/sglang/serve_cpu.py.
 
 import json
 import os
+import re
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -27,6 +28,7 @@ from peers import (
     output_of,
 )
 from ports import free_port
+from releases import LATEST, package_of
 from vllm_engine import MIB, Engine, prompts, usage
 from vllm_servers import conducted, metric
 
@@ -277,6 +279,25 @@ def test_the_backend_moves_the_pages_of_sglangs_host_pools(tmp_path, sglang):
         said = output_of(PYTHON, script, node.address, tmp_path, environment=environment)
     print(said)
     assert said.endswith("all 23 checks passed\n")
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("sglang", sorted({SGLANG, "sglang-0.5.23"}))
+def test_plain_pages_that_the_latest_release_has_saved_are_loaded(tmp_path, sglang):
+    script, today = (
+        Path(__file__).with_name("sglang_released.py"),
+        environment_with(tmp_path, sglang),
+    )
+    released = today | {"PYTHONPATH": f"{package_of(LATEST)}:{today['PYTHONPATH']}"}
+    with NodeProcess(tmp_path, dram=64 * MIB) as node:
+        saved, loaded = (
+            output_of(PYTHON, script, node.address, tmp_path, verb, environment=environment)
+            for verb, environment in (("save", released), ("load", today))
+        )
+    assert [f"package {package_of(LATEST)}\n" in said for said in (saved, loaded)] == [True, False]
+    pages = [re.findall(r"(?m)^page \w+$", said) for said in (saved, loaded)]
+    assert len(set(pages[0])) == 24
+    assert pages[0] == pages[1]
 
 
 @pytest.mark.ci

@@ -30,9 +30,8 @@ _log = init_logger("vllm.kvstore")
 _STALE_S: Final = 1.0  # If a lookup's result is older than this, the store is asked again.
 # Only the requests that will start next are renewed, so a long queue adds no load on the master.
 _RENEWED_MAX: Final = 16
-_OUTDATED_S: Final = (
-    2 * _STALE_S
-)  # The renewals in the background keep an answer younger than this.
+# The renewals in the background keep an answer younger than this.
+_OUTDATED_S: Final = 2 * _STALE_S
 _STEP_WAIT_S: Final = 0.02  # In all, a step waits at most this long to replace outdated answers.
 _POLL_S: Final = 0.0001
 
