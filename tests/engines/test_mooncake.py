@@ -24,6 +24,7 @@ from kvstore.integrations.mooncake import (
     MooncakeHostMemAllocator,
     ReplicateConfig,
 )
+from kvstore.integrations.mooncake.cuda import LoadedDriver
 
 
 def flood(store, mib):
@@ -301,3 +302,55 @@ driver.fake_settle()
 print(store.get("key") == pages.there[:2].tobytes() == pages.there[2:].tobytes())
 """
     assert output_of(sys.executable, "-c", code) == "True\n"
+
+
+@pytest.mark.slow
+def test_unregistered_memory_of_a_gpu_is_refused(node, tmp_path):
+    """The driver is loaded only after the client's first calls, which must not load it."""
+    code = f"""
+import io, logging, pathlib, numpy as np
+from gpu import DeviceArray, stand_in
+from nodes import until
+from kvstore.integrations.mooncake import MooncakeDistributedStore
+logging.basicConfig(stream=(log := io.StringIO()))
+host = np.ones(4096, "u1").ctypes
+store = MooncakeDistributedStore()
+assert store.setup("here", master_server_addr={node.address!r}) == 0
+assert store.put_from("old", host.data, 4096) == 0
+assert "libcuda" not in pathlib.Path("/proc/self/maps").read_text()
+gpu = DeviceArray.zeros(stand_in(pathlib.Path({str(tmp_path)!r})), (4096,), "u1").address
+until(store._buffers._driver.is_loaded)
+assert store.batch_put_from(["gpu", "host"], [gpu, host.data], [4096] * 2) == [-600, 0]
+assert "call register_buffer first" in log.getvalue(), log.getvalue()
+assert store.batch_put_from_multi_buffers(["gpu"], [[host.data, gpu]], [[8, 8]]) == [-600]
+assert store.put_from_with_metadata("gpu", gpu, host.data, 8, 8) == -600
+assert store.upsert_from("old", gpu, 4096) == store.get_into("old", gpu, 4096) == -600
+assert store.put_tensor_from("gpu", gpu, 4096) == -600
+assert store.batch_get_session_start(["old"]) == [0]
+assert store.batch_get_into_multi_buffer_ranges(["old"], [[gpu]], [[8]], [[0]]) == [-1012]
+assert (store.register_buffer(gpu, 4096), store.get_into("old", gpu, 4096)) == (0, 4096)
+assert (store.unregister_buffer(gpu), store.get_into("old", gpu, 4096)) == (0, -600)
+print(store.get("old") == bytes([1]) * 4096, store.is_exist("gpu"))
+"""
+    assert output_of(sys.executable, "-c", code) == "True 0\n"
+
+
+@pytest.mark.parametrize(
+    ("attributes", "on_gpu"),
+    [
+        pytest.param({}, False, id="ordinary"),
+        pytest.param({9: 0, 2: 1, 8: 0}, False, id="page-locked"),
+        pytest.param({9: 0, 2: 2, 8: 1}, False, id="managed"),
+        pytest.param({9: 0, 2: 2, 8: 0}, True, id="device"),
+    ],
+)
+def test_memory_that_the_cpu_can_read_needs_no_registration(attributes, on_gpu):
+    """The attributes are CUDA's device ordinal (9), memory type (2) and managed flag (8)."""
+
+    def get_attribute(value, attribute, _):
+        value.value = attributes.get(attribute, 0)
+        return int(attribute not in attributes)
+
+    driver = LoadedDriver()
+    driver._get_attribute = get_attribute
+    assert driver.on_gpu(4096) == on_gpu

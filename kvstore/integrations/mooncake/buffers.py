@@ -2,7 +2,8 @@
 
 Mooncake accepts raw host and GPU addresses, but kvstore treats every raw address as host memory. A
 registered buffer that the CPU cannot read is therefore passed on as a CUDA array, which the store
-verifies with the driver. Any thread may use `Buffers`.
+verifies with the driver. GPU memory that is not registered is refused. Any thread may use
+`Buffers`.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from kvstore.errors import InvalidArgument
+from kvstore.integrations.mooncake.cuda import LoadedDriver
 from kvstore.integrations.mooncake.values import INVALID, OK
 
 
@@ -32,11 +35,22 @@ class _OnGpu:
         }
 
 
+class _Unregistered:
+    """Stands for unregistered GPU memory. The store refuses the object that contains it."""
+
+    __slots__ = ()
+
+    @property
+    def __cuda_array_interface__(self) -> dict[str, Any]:
+        raise InvalidArgument("this GPU memory is not registered; call register_buffer first")
+
+
 class Buffers:
     """The buffers that a client has registered."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
+        self._driver = LoadedDriver()
         # The two lists below are copy-on-write, so readers need no lock.
         self._all: list[range] = []
         self._on_gpu: list[range] = []
@@ -69,14 +83,31 @@ class Buffers:
         return next((each.stop - address for each in self._all if address in each), None)
 
     def on_gpu(self, address: int) -> bool:
-        return any(address in each for each in self._on_gpu)
+        """Returns whether the address is GPU memory, registered or not."""
+        if _contains(self._all, address):
+            return _contains(self._on_gpu, address)
+        return self._driver.on_gpu(address)
 
     def pieces(self, addresses: Sequence[int], sizes: Sequence[int]) -> list[Any]:
         """Converts equally long lists of addresses and sizes into buffers for a put or get."""
         pairs = zip(addresses, sizes, strict=True)
-        if not self._on_gpu:
+        if not self._on_gpu and not self._driver.is_loaded():
             return list(pairs)
-        return [_OnGpu(*pair) if self.on_gpu(int(pair[0])) else pair for pair in pairs]
+        return [self._piece(address, size) for address, size in pairs]
+
+    def _piece(self, address: int, size: int) -> Any:
+        if not self.on_gpu(number := int(address)):
+            return address, size
+        if _contains(self._on_gpu, number):
+            return _OnGpu(address, size)
+        return _Unregistered() if size else (address, size)
+
+
+def _contains(buffers: list[range], address: int) -> bool:
+    for each in buffers:  # noqa: SIM110 - `any` takes three times as long
+        if address in each:
+            return True
+    return False
 
 
 def _cpu_can_read(address: int) -> bool:
