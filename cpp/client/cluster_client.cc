@@ -101,10 +101,9 @@ wire::Watched ClusterClient::watch(Keys keys) {
 // affected.
 size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
-  // An unreachable node may keep the blocks pinned until this client disconnects.
-  if (operation == KeyOperation::kUnpinOwn) return pins_.end(keys, false).count;
+  if (operation == KeyOperation::kUnpinOwn) return pins_.end(keys).count;
   if (operation == KeyOperation::kUnpin) {
-    const SessionPins::Unpinned own = pins_.end(keys, false);
+    const SessionPins::Unpinned own = pins_.end(keys);
     return own.count + (own.others.empty() ? 0 : all_nodes_.unpin(own.others));
   }
   return apply_at_holders(operation, keys, {});

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "client/route.h"
+#include "values/fork_aware.h"
 #include "values/notices.h"
 #include "values/timing.h"
 
@@ -308,7 +309,7 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
         report_unreachable(member);
         return nullptr;
       }
-      member.client = std::make_shared<NodeClient>(std::move(session), copier_);
+      member.client = make_fork_aware<NodeClient>(std::move(session), copier_);
     } catch (const std::system_error&) {  // The system has no threads left.
       return nullptr;
     }

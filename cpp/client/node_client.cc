@@ -202,6 +202,8 @@ PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blo
                                   const CallLimits& limits) {
   if (!request.is_confirmed()) return PutOutcome::all(blocks.size(), Status::kCancelled);
   wire::Put message{reserve_message(request, limits)};
+  // This id needs no system call, which would show in the time of so small a put.
+  message.attempt = {mix(pin_owner_ + num_inline_puts_.fetch_add(1)), pin_owner_};
   const uint64_t part_bytes = session_->options().part_bytes, bytes = total_bytes(blocks);
   const auto payload = std::make_unique_for_overwrite<uint8_t[]>(bytes);
   uint8_t* next = payload.get();
@@ -219,8 +221,9 @@ PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blo
   exchange.moved(Flow::kOut, bytes);
   const Io io = exchange.finish();
   if (io == Io::kDone) return outcome_of(std::move(done), exchange.incarnation());
-  // If the whole message was sent but no reply came, the node may have stored the blocks. In every
-  // other case, the put has certainly failed.
+  // If the whole message was sent but no reply came, the node may have stored the blocks, or may
+  // still do so until it gets the abort. In every other case, the put has certainly failed.
+  if (exchange.sent()) session_->queue_abort(message.attempt, exchange.incarnation());
   const Status failed =
       exchange.sent() && io != Io::kRefused ? Status::kOutcomeUnknown : status_of(io);
   return PutOutcome::all(blocks.size(), failed,
@@ -614,8 +617,7 @@ size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys)
     return static_cast<size_t>(std::ranges::count(exists(keys), true));
   if (operation != KeyOperation::kUnpin && operation != KeyOperation::kUnpinOwn)
     return try_apply(operation, keys).count;
-  const SessionPins::Unpinned own = pins_.end(keys, true);
-  if (own.failure != Io::kDone) fail(own.failure);
+  const SessionPins::Unpinned own = pins_.end(keys);
   if (operation == KeyOperation::kUnpinOwn || own.others.empty()) return own.count;
   return own.count + try_apply(operation, own.others).count;
 }
@@ -661,6 +663,12 @@ wire::Applied NodeClient::try_apply(KeyOperation operation, KeySpan keys, uint64
   // A retry could apply the operation twice. That is harmless for a touch, but not for a pin, unpin
   // or removal.
   const bool retry = operation == KeyOperation::kTouch;
+  // A put that has timed out must not land after a removal, nor a queued unpin after a later
+  // pin or unpin.
+  if (operation == KeyOperation::kRemove || operation == KeyOperation::kPin ||
+      operation == KeyOperation::kUnpin) {
+    if (const Io io = session_->send_pending_changes(); io != Io::kDone) fail(io);
+  }
   wire::Apply message{static_cast<uint8_t>(operation), {keys.begin(), keys.end()}};
   message.wait_ns = ssd_wait(session_->default_wait());
   message.ttl_ns = limit.ttl;

@@ -241,6 +241,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   // The client tags its time-limited pins with this random id, so that it can still release them
   // after reconnecting.
   const uint64_t pin_owner_ = random_id().low | 1;
+  std::atomic<uint64_t> num_inline_puts_{0};
   SessionPins pins_;  // In a cluster, pins_ stays empty because ClusterClient tracks the pins.
   std::atomic<uint64_t> views_{0};  // views_ counts the open leases of zero-copy views.
   // views_likely_ is true if the caller's last read was zero-copy. The next lookup then requests

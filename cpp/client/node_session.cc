@@ -543,17 +543,58 @@ void NodeSession::send_counters(const Deadline& wait) {
   });
 }
 
-bool NodeSession::send_pending_releases(const Deadline& wait) {
-  return pending_releases_.flush([&](const PendingReleases::PendingRelease& pending_release) {
-    if (pending_release.incarnation != incarnation_.load()) return true;
+wire::Applied NodeSession::unpin(std::vector<BlockKey> keys, uint64_t incarnation, uint64_t owner) {
+  const auto count = static_cast<uint32_t>(keys.size());
+  const PendingReleases::PendingRelease entry{
+      {}, 0, incarnation, std::make_shared<std::vector<BlockKey>>(std::move(keys)), owner, true};
+  const uint64_t number = pending_releases_.add(entry);
+  wire::Applied applied;
+  if (send_unpin(number, entry, cleanup_wait(), &applied) != Io::kDone) {
+    pending_releases_.leave_to_flush(number);
+    wake_maintenance();
+    return {count};
+  }
+  pending_releases_.erase(number);
+  return applied;
+}
+
+Io NodeSession::send_unpin(uint64_t number, const PendingReleases::PendingRelease& unpin,
+                           const Deadline& wait, wire::Applied* applied) {
+  // A pin without a TTL ends with its session, so send nothing if that session has ended. An old
+  // node (before wire version 5) could otherwise release a persistent pin by mistake.
+  const bool is_timed = unpin.timed_pin_owner != 0;
+  if (!is_timed && incarnation() != unpin.incarnation) return Io::kDone;
+  Exchange exchange(*this, wait);
+  if (!exchange.ok() ||
+      (is_timed ? wire_version() < 5 : exchange.incarnation() != unpin.incarnation))
+    return exchange.finish();
+  // A node before wire version 6 would apply a repeated unpin twice, so it gets only one attempt.
+  if (wire_version() < 6 && !pending_releases_.erase(number)) return Io::kDone;
+  const KeyOperation operation =
+      wire_version() >= 5 ? KeyOperation::kUnpinOwn : KeyOperation::kUnpin;
+  wire::Apply message{static_cast<uint8_t>(operation), *unpin.unpins};
+  message.owner = unpin.timed_pin_owner;
+  message.number = number;
+  message.first_open = pending_releases_.first_number();
+  exchange.call(message, applied, false);
+  return exchange.finish();
+}
+
+Io NodeSession::send_pending(bool with_leases, const Deadline& wait) {
+  const auto send = [&](uint64_t number, const PendingReleases::PendingRelease& pending_release) {
+    wire::Applied applied;
+    if (pending_release.unpins != nullptr)
+      return send_unpin(number, pending_release, wait, &applied);
+    if (pending_release.incarnation != incarnation_.load()) return Io::kDone;
     wire::Released released;
     wire::PutDone done;
     wire::Commit abort;
     abort.attempt = pending_release.attempt;
-    return (pending_release.lease != 0
-                ? ask(wire::Release{pending_release.lease, false}, &released, wait, true)
-                : ask(abort, &done, wait, true)) == Io::kDone;
-  });
+    return pending_release.lease != 0
+               ? ask(wire::Release{pending_release.lease, false}, &released, wait, true)
+               : ask(abort, &done, wait, true);
+  };
+  return pending_releases_.flush(with_leases, send);
 }
 
 // ---- work of the maintenance thread ------------------------------------------------------------

@@ -112,6 +112,11 @@ class NodeSession {
     pending_releases_.add({{}, lease, incarnation});
   }
   void queue_abort(const Id& attempt, uint64_t incarnation);
+  // Releases one of this client's pins on each key. `owner` is nonzero for pins with a TTL. If the
+  // node does not answer, the unpin stays queued, and the result counts every key.
+  wire::Applied unpin(std::vector<BlockKey> keys, uint64_t incarnation, uint64_t owner);
+  // Waits until the node has confirmed the queued aborts and unpins.
+  Io send_pending_changes() { return send_pending(false, default_wait()); }
   // Adds cache statistics to the send queue. If `cut_off` is true, any cache misses in them are
   // attributed to a node outage.
   void queue_counters(wire::ClientCounters client_counters, bool cut_off);
@@ -167,8 +172,11 @@ class NodeSession {
   MaintenanceThread::State upkeep();
   bool probe();
   void unmap_retired();
-  bool send_pending_releases(const Deadline& wait);
+  bool send_pending_releases(const Deadline& wait) { return send_pending(true, wait) == Io::kDone; }
   bool populate();
+  Io send_pending(bool with_leases, const Deadline& wait);
+  Io send_unpin(uint64_t number, const PendingReleases::PendingRelease& unpin, const Deadline& wait,
+                wire::Applied* applied);
 
   const ClientOptions options_;
   const std::shared_ptr<MaintenanceThread> maintenance_;

@@ -32,11 +32,9 @@ class SessionPins {
   struct Unpinned {
     size_t count = 0;
     std::vector<BlockKey> others;  // `others` lists the keys that this client has not pinned.
-    Io failure = Io::kDone;        // If a node did not answer, this field has the error.
   };
-  // Unpins each key once. If `retries` is true and a node does not answer, its pins stay on record
-  // so that the caller can try again.
-  Unpinned end(KeySpan keys, bool retries);
+  // Unpins each key once. It never fails: the unpins of a silent node are queued, and count as done.
+  Unpinned end(KeySpan keys);
 
   // Forgets the pins on these keys. Call this after removing the keys from the store.
   void forget(KeySpan keys);

@@ -169,6 +169,10 @@ uint64_t Disks::bytes_to_save() const {
   return regions * region_bytes();
 }
 
+void Disks::seal() {
+  for (const auto& disk : disks_) disk->seal();
+}
+
 void Disks::finish(Nanos deadline) {
   for (const auto& disk : disks_) disk->journal_changed_metadata();
   for (const auto& disk : disks_) disk->end_filling();

@@ -77,7 +77,9 @@ class Disks {
   // At shutdown, the node saves blocks from DRAM to SSD. This function returns how many bytes it
   // can save before those blocks start to evict each other.
   uint64_t bytes_to_save() const;
-  // Flushes partly filled regions, and waits until they are written and journaled.
+  void seal();  // Makes every later reserve() fail.
+  // Flushes partly filled regions, and waits until they are written and journaled. It waits beyond
+  // the deadline for a disk that keeps completing writes, since their number is small.
   void finish(Nanos deadline);
   // Records that a block was dropped because the disks were too busy to write it.
   void passed_over() { ++passed_over_; }

@@ -21,6 +21,8 @@ constexpr uint64_t kWriteWindow = 2 * kWritePiece;
 constexpr size_t kRegionsAheadMax = 8;
 // A write buffer stays open for small blocks if at least 1/16 of it is still usable.
 constexpr uint64_t kSetAsideShare = 16;
+// At shutdown, a disk's last writes are given up once none has completed for this long.
+constexpr Nanos kFinishStall = 1'000 * kMillisecond;
 
 }  // namespace
 
@@ -86,6 +88,7 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, uint32_t stream, 
   std::optional<Room> room;
   {
     const std::lock_guard lock(mutex_);
+    if (sealed_) return std::nullopt;
     if (!std::exchange(is_in_use_, true)) common_->want_work();
     smallest_[0] = std::min(smallest_[0], bytes);
     if (stream == set_aside_by_) room = take_room(filling_[kSetAside], length);
@@ -326,15 +329,26 @@ void Regions::end_filling() {
   start(std::move(out));
 }
 
+void Regions::seal() {
+  const std::lock_guard lock(mutex_);
+  sealed_ = true;
+}
+
 void Regions::wait_written(Nanos deadline) {
-  {
-    std::unique_lock lock(mutex_);
-    write_done_.wait_until(lock, to_time_point(deadline), [this] {
-      return std::ranges::none_of(
-          regions_, [](const Region& region) { return region.state == State::kWriting; });
-    });
+  const Nanos began = monotonic_now();
+  std::unique_lock lock(mutex_);
+  const auto is_unwritten = [this](const Region& region) {
+    return region.state == State::kWriting || (sealed_ && region.state == State::kFilling);
+  };
+  while (std::ranges::any_of(regions_, is_unwritten)) {
+    const Nanos silent = silent_since();
+    const Nanos until =
+        std::max(deadline, kFinishStall + (silent == kNever ? began : std::max(began, silent)));
+    if (monotonic_now() >= until) return;
+    write_done_.wait_until(lock, to_time_point(until));
   }
-  wait_journaled(deadline, true);
+  lock.unlock();
+  wait_journaled(std::max(deadline, monotonic_now() + kFinishStall), true);
 }
 
 uint64_t Regions::free_bytes() const {
@@ -408,8 +422,11 @@ void Regions::set_kept(DiskRef ref, bool kept) {
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return;
   Region& region = regions_[ref.region];
-  region.metadata_changed |= region.places[ref.position].kept != kept;
-  region.places[ref.position].kept = kept;
+  Place& found = region.places[ref.position];
+  region.metadata_changed |= found.kept != kept;
+  found.kept = kept;
+  if (kept && found.fate != Place::Fate::kRetained)
+    order_.retain({ref.region, ref.position}, found.used, EvictionClass::kUnclassified);
 }
 
 Regions::Source Regions::source_of(const DiskFound& block) const {
@@ -468,8 +485,8 @@ std::optional<Regions::Leaving> Regions::leaving(const Spaces& over_quota, Stamp
     if (!chosen) break;
     const bool has_gap = order_.has_gap(*chosen, block_bytes);
     begin_leaving(*chosen);
-    is_packing_ = !has_gap && regions_[*chosen].room_bytes >= block_bytes;
-    if (is_packing_) regions_[*chosen].packed_for = block_bytes;
+    if (!has_gap && regions_[*chosen].room_bytes >= block_bytes)
+      begin_packing(*chosen, block_bytes);
   }
   next_victim_.store(plan ? plan->horizon : order_.oldest_use(), std::memory_order_relaxed);
   if (leaving_.empty()) return std::nullopt;

@@ -151,8 +151,11 @@ class Regions {
   // Returns whether the disk is backlogged: it has run out of write buffers, or is waiting for
   // eviction to free space.
   bool behind() const;
-  void end_filling();                 // Starts writing all partly filled regions.
-  void wait_written(Nanos deadline);  // Waits until all started writes are done and journaled.
+  void end_filling();  // Starts writing all partly filled regions.
+  void seal();         // Makes every later reserve() fail.
+  // Waits until all started writes are done and journaled, or until the deadline has passed and the
+  // disk has stalled.
+  void wait_written(Nanos deadline);
 
   // ---- read
   bool on() const { return on_.load(std::memory_order_relaxed); }
@@ -175,7 +178,7 @@ class Regions {
   // Protects the block's whole region from eviction for a while, on a best-effort basis.
   void protect(DiskRef ref);
   // Sets whether the node should pin this block again after a restart. Call
-  // journal_changed_metadata() afterwards to save the change.
+  // journal_changed_metadata() afterwards to save the change. A pin cancels a pending eviction.
   void set_kept(DiskRef ref, bool kept);
   // A Source says where to read a block from. Both fields are empty if the block is unreadable.
   struct Source {
@@ -228,6 +231,8 @@ class Regions {
   std::vector<std::string> words(Nanos until);
   void say(std::string line);
   void journaled(uint64_t number);
+  // Takes the disk offline until journaled() is called, so that removals need not wait for it.
+  void journal_failed();
   // Adds an entry to the next journal transaction, and returns that transaction's number. Call
   // wait_journaled() to wait until the entry is durable.
   uint64_t note(std::string key, std::string value);
@@ -321,6 +326,7 @@ class Regions {
   void note_removal(DiskRef ref);
   void delete_region_entries(uint32_t number);
   void begin_leaving(uint32_t number);
+  void begin_packing(uint32_t number, uint64_t block_bytes);
   bool journal_hangs() const;
   // Advances the journal's transaction counter to at least `number`.
   void advance_transaction_number(uint64_t number);
@@ -390,6 +396,8 @@ class Regions {
   bool needs_data_sync_ = false;
   bool left_out_ = false;
   bool probing_ = false;
+  bool journal_fails_ = false;
+  bool sealed_ = false;
   bool closed_ = false;
   bool held_back_ = false;
   bool woken_ = false;

@@ -5,12 +5,11 @@
 
 #include "disk/regions.h"
 #include "values/system.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
 
-// A disk counts as hung if it completes none of its pending requests for this long.
-constexpr Nanos kHungDiskTimeout = 5'000 * kMillisecond;
 // A disk is taken offline after 4 reads in a row have failed.
 constexpr unsigned kFailedReadsMax = 4;
 
@@ -41,6 +40,11 @@ void Regions::count_read(uint64_t bytes, int error) {
   }
 }
 
+void Regions::journal_failed() {
+  const std::lock_guard lock(mutex_);
+  if (!std::exchange(journal_fails_, true)) turn_off("the journal has not been written");
+}
+
 Nanos Regions::silent_since() const {
   const std::lock_guard lock(alive_->in_flight_mutex);
   if (alive_->in_flight.empty()) return kNever;
@@ -48,12 +52,12 @@ Nanos Regions::silent_since() const {
 }
 
 void Regions::look_after() {
-  const bool disk_hangs = silent_since() < monotonic_now() - kHungDiskTimeout;
+  const bool disk_hangs = silent_since() < monotonic_now() - timing.member.hung_disk;
   {
     const std::lock_guard lock(mutex_);
     if (on() && disk_hangs) turn_off("the disk does not answer");
     if (on() && journal_hangs()) turn_off("the journal has not been written in time");
-    if (on() || held_back_ || disk_hangs || journal_hangs() || probing_) return;
+    if (on() || held_back_ || disk_hangs || journal_hangs() || journal_fails_ || probing_) return;
   }
   auto memory = common_->memories->take(kDiskAlign);
   const auto bytes = memory->bytes().first(kDiskAlign);

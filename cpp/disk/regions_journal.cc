@@ -70,6 +70,9 @@ void Regions::journal_changed_metadata() {
   for (uint32_t number = 0; number < file_->num_regions(); ++number) {
     const std::lock_guard lock(mutex_);
     const Region& region = regions_[number];
+    // A region that is being packed is listed again once its write has completed, or at a shutdown
+    // that comes before the write.
+    if (region.packed_for != 0 && (region.state == State::kWriting || !sealed_)) continue;
     if (region.has_spared) note_region(number);
     if (region.live > 0 && region.metadata_changed) journal_metadata(number, region.table(false));
   }
@@ -105,6 +108,18 @@ void Regions::begin_leaving(uint32_t number) {
   region.state = State::kLeaving;
   region.forgotten_by = deletion_transaction_;
   common_->want_work();
+}
+
+// Packing overwrites blocks that stay. The journal therefore lists none of the region's blocks until
+// they have their new places, so that a crash loses them and never lists a damaged one.
+// REQUIRES: begin_leaving() has just been called.
+void Regions::begin_packing(uint32_t number, uint64_t block_bytes) {
+  Region& region = regions_[number];
+  is_packing_ = true;
+  region.packed_for = block_bytes;
+  delete_region_entries(number);
+  region.forgotten_by = deletion_transaction_;
+  region.has_spared = true;  // If the packing does not take place, the blocks are listed again.
 }
 
 void Regions::note_change(std::string key, std::optional<std::string> value, bool going) {
@@ -180,6 +195,7 @@ void Regions::journaled(uint64_t number) {
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("the journal's transaction number cannot be written", error);
   journaled_ = number;
+  journal_fails_ = false;
   write_done_.notify_all();
   // An eviction may have been waiting for this journal write, so wake the background thread.
   common_->want_work();

@@ -8,8 +8,7 @@
 // It is safe to delete a block while compaction moves it. The journal identifies a deleted block by
 // its index, which the move does not change.
 //
-// A crash during compaction is safe: any overwritten block fails its checksum and becomes a cache
-// miss.
+// A crash during compaction loses the region's blocks, because the journal does not list them then.
 #include <algorithm>
 
 #include "disk/disks.h"

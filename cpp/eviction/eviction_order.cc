@@ -14,9 +14,9 @@ EvictionOrder::EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchCl
 
 void EvictionOrder::insert(const LockedStripe& stripe, uint32_t id, Stamp stamp, uint64_t hash,
                            bool promoted) {
+  count_shape(stripe, id, 1);  // Only this step can fail, so it comes first.
   policies_[stripe].insert(id, stripe->entry(id).size_class, stamp, hash, promoted);
   note_use(stripe, id, stamp);
-  count_shape(stripe, id, 1);
 }
 
 void EvictionOrder::touch(const LockedStripe& stripe, uint32_t id, Stamp stamp, bool used) {
@@ -104,10 +104,11 @@ void EvictionOrder::note_use(const LockedStripe& stripe, uint32_t id, Stamp stam
 
 void EvictionOrder::count_shape(const LockedStripe& stripe, uint32_t id, int change) {
   const Shape shape = shape_in(stripe->entry(id).size_class, stripe->header(id).length);
+  if (shape.size_class == kLargeClass) {
+    const std::lock_guard lock(mutex_);
+    if ((num_of_large_shape_[shape] += change) == 0) num_of_large_shape_.erase(shape);
+  }
   num_of_class_[shape.size_class].fetch_add(change, std::memory_order_relaxed);
-  if (shape.size_class != kLargeClass) return;
-  const std::lock_guard lock(mutex_);
-  if ((num_of_large_shape_[shape] += change) == 0) num_of_large_shape_.erase(shape);
 }
 
 EvictionOrder::Victim EvictionOrder::first_of(SizeClass size_class, Stamp limit) const {

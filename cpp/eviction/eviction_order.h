@@ -25,6 +25,9 @@ class EvictionOrder {
   Stamp awaited_since() const;
 
   // ---- called by BlockTable
+  void make_room(const LockedStripe& stripe, uint32_t id, Stamp stamp) {
+    policies_[stripe].make_room(id, stamp);
+  }
   void insert(const LockedStripe& stripe, uint32_t id, Stamp stamp, uint64_t hash, bool promoted);
   void touch(const LockedStripe& stripe, uint32_t id, Stamp stamp, bool used);
   void erase(const LockedStripe& stripe, uint32_t id, bool evicted);

@@ -176,6 +176,14 @@ void PlannedOrder::classify(const LockedStripe& stripe, uint32_t id, bool retain
   if (retain) order_.move(stripe, id, kClassified, is_recent ? 0 : now);
 }
 
+// classify() would make an old block look new. So a block that was already old when it arrived stays
+// unclassified, and is evicted by its age.
+void PlannedOrder::classify_arrival(const LockedStripe& stripe, uint32_t id, bool retain,
+                                    Nanos now) {
+  if (!retain || clock_.age_of(order_.stamp_of(stripe, id), now) < timing.member.relay_delay)
+    classify(stripe, id, retain, make_stamp(BatchClock::at(now), 0));
+}
+
 EvictionClass PlannedOrder::eviction_class(const LockedStripe& stripe, uint32_t id) const {
   if (!on_ || marks_[stripe][id].deferred) return EvictionClass::kUnclassified;
   if (marks_[stripe][id].evict_first) return EvictionClass::kEvictFirst;

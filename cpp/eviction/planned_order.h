@@ -82,6 +82,7 @@ class PlannedOrder {
   // Marks a block as either "retain" or "evict first". When an old block is retained, its
   // last-access time is reset to `now`.
   void classify(const LockedStripe& stripe, uint32_t id, bool retain, Stamp now);
+  void classify_arrival(const LockedStripe& stripe, uint32_t id, bool retain, Nanos now);
   EvictionClass eviction_class(const LockedStripe& stripe, uint32_t id) const;
   // Returns whether this node follows the adaptive policy's eviction hints. A standalone node
   // renews its own hints on the next request, so their expiry time is not checked there.

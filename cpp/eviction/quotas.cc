@@ -31,7 +31,7 @@ wire::Label label_of(const Namespace& space) {
 }
 
 void count_tier_bytes(const Namespace& space, int64_t change) {
-  space.ssd_bytes.fetch_add(change, std::memory_order_relaxed);
+  space.ssd_bytes.fetch_add(change);
   if (Tenant* const tenant = space.tenant.load()) tenant->ssd.add(change);
 }
 
@@ -55,10 +55,10 @@ void Quotas::bind(Namespace& space, const wire::Label& label) {
   if (label != wire::Label{}) namespaces_.bind(space, named(label.tenant), label.model);
 }
 
-std::vector<wire::NamespaceUsage> Quotas::usage() {
+std::vector<wire::NamespaceUsage> Quotas::usage(std::span<const Namespace* const> spaces) {
   std::vector<wire::NamespaceUsage> all;
   std::map<Tenant*, int64_t> on_ssd;
-  for (const Namespace* const space : namespaces_.all()) {
+  for (const Namespace* const space : spaces) {
     const wire::Use use{counted(space->bytes), counted(space->ssd_bytes),
                         counted(space->pinned_bytes)};
     all.push_back({space->digest, label_of(*space), use, counted(space->blocks),

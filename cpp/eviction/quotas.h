@@ -70,8 +70,8 @@ class Quotas {
   // ---- the exchange with the master
   // Assigns a namespace to the tenant and model named in `label`. Only the first assignment counts.
   void bind(Namespace& space, const wire::Label& label);
-  // Returns the usage of every namespace, in a stable order.
-  std::vector<wire::NamespaceUsage> usage();
+  // Returns the usage of each of these namespaces. REQUIRES: they include all that have blocks.
+  std::vector<wire::NamespaceUsage> usage(std::span<const Namespace* const> spaces);
   using UsageByTenant = std::map<std::string, wire::Use>;
   // Applies the master's latest quotas and cluster-wide usage totals. `reported` is the usage that
   // this node sent to the master, which the totals already include.

@@ -8,7 +8,8 @@ void CopyOrders::add(Member& source, Member& destination, const UnderReplicatedB
   std::vector<wire::Order>& unsent = destination.orders.unsent;
   auto open = std::ranges::find_if(unsent, [&](const wire::Order& order) {
     return order.epoch == source.node.epoch && order.reason == block.reason &&
-           order.keys.size() < wire::kOrderKeysMax && flights_.at(order.id).bytes < kOrderBytes;
+           order.pins == block.kept && order.keys.size() < wire::kOrderKeysMax &&
+           flights_.at(order.id).bytes < kOrderBytes;
   });
   if (open == unsent.end()) {
     const uint64_t id = next_order_++;
@@ -19,13 +20,14 @@ void CopyOrders::add(Member& source, Member& destination, const UnderReplicatedB
                                 source.state.route,
                                 source.node.epoch,
                                 {},
-                                source.node.paths});
+                                source.node.paths,
+                                block.kept});
   }
   open->keys.push_back(block.key);
   Flight& flight = flights_.at(open->id);
   flight.blocks.push_back(block);
   flight.bytes += block.bytes;
-  coming_.emplace(block.key, destination.node.number);
+  coming_.emplace(block.key, std::pair(destination.node.number, block.kept));
   destination.orders.keys_in += 1;
   destination.orders.bytes_in += block.bytes;
   source.orders.keys_out += 1;
@@ -40,8 +42,9 @@ void CopyOrders::on_done(Member& destination, const wire::OrderDone& done) {
                 [&](const wire::Order& order) { return order.id == done.order; });
   for (const UnderReplicatedBlock& block : flight.blocks) {
     const auto [first, end] = coming_.equal_range(block.key);
-    coming_.erase(std::find_if(
-        first, end, [&](const auto& each) { return each.second == flight.destination; }));
+    coming_.erase(std::find_if(first, end, [&](const auto& each) {
+      return each.second == std::pair(flight.destination, block.kept);
+    }));
   }
   destination.orders.keys_in -= flight.blocks.size();
   destination.orders.bytes_in -= flight.bytes;
@@ -63,9 +66,16 @@ void CopyOrders::fail_all_to(Member& destination) {
 std::vector<Member*> CopyOrders::destinations_of(const BlockKey& key) const {
   std::vector<Member*> all;
   for (auto [at, end] = coming_.equal_range(key); at != end; ++at) {
-    if (Member* const member = members_.find(at->second)) all.push_back(member);
+    if (Member* const member = members_.find(at->second.first)) all.push_back(member);
   }
   return all;
+}
+
+bool CopyOrders::is_pin_coming(const BlockKey& key, const Member& destination) const {
+  const auto [first, end] = coming_.equal_range(key);
+  return std::any_of(first, end, [&](const auto& each) {
+    return each.second == std::pair(destination.node.number, true);
+  });
 }
 
 }  // namespace kvstore

@@ -26,12 +26,14 @@ class CopyOrders {
 
   bool empty() const { return flights_.empty(); }
   std::vector<Member*> destinations_of(const BlockKey& key) const;
+  bool is_pin_coming(const BlockKey& key, const Member& destination) const;
 
  private:
   const Members& members_;
   const OnEnd on_end_;
   std::map<uint64_t, Flight> flights_;  // The key is the order's id.
-  std::unordered_multimap<BlockKey, NodeNumber, HashKey> coming_;
+  // Each value is a destination, and whether the copy brings a persistent pin.
+  std::unordered_multimap<BlockKey, std::pair<NodeNumber, bool>, HashKey> coming_;
   uint64_t next_order_ = 1;
 };
 

@@ -21,6 +21,8 @@ constexpr size_t kRecheckKeys = 16384;
 constexpr int kUsualReplicasMax = 3;
 // A drain fails after this many failed copies of the same block.
 constexpr uint8_t kDrainFailuresMax = 6;
+// A repair resumes when a node's free space has grown by 1/64 of its pool.
+constexpr uint64_t kNewRoomDivisor = 64;
 
 Nanos next_backoff(Nanos backoff) {
   return std::clamp(2 * backoff, timing.master.rescan_min, timing.master.rescan_max);
@@ -45,6 +47,10 @@ void drain_again(Member& member) {
   copies.scan.began = copies.drain.covered_until = MemberCopies::Drain().covered_until;
   copies.drain.rounds = 0;
   copies.scan_due = 0;
+}
+
+bool can_pull_from(const Member& source, const Member& destination) {
+  return source.state.route != wire::Route::kOwnHost || destination.host == source.host;
 }
 
 bool is_drain_running(const Member* member) {
@@ -107,6 +113,18 @@ void CopyScheduler::note_losses(MemberCopies::Losses& losses, uint64_t reported,
   if (losses.repaired == losses.reported || !pass_backoff(losses.backoff, now)) return;
   losses.repaired = losses.reported;
   on_loss(true, losses.backoff.delay < timing.master.rescan_max);
+}
+
+// A repair leaves a block short if no node has room for it. This function resumes such repairs when
+// room appears, for example after a clear.
+void CopyScheduler::note_room(Member& member) {
+  const uint64_t free_bytes = member.state.load.free_bytes;
+  uint64_t& least = member.copies.least_free_bytes;
+  least = std::min(least, free_bytes);
+  if (free_bytes - least <= member.node.capacity_bytes / kNewRoomDivisor) return;
+  least = free_bytes;
+  for (const auto& [number, other] : members_.table())
+    other->copies.needs_rescan |= other.get() != &member && other->copies.num_under_replicated > 0;
 }
 
 // This runs when a node becomes able to receive copies, for example after it joins. It schedules
@@ -234,6 +252,7 @@ void CopyScheduler::note_progress(Member& member, const wire::CopyDelta& delta, 
   copies.hot_room_bytes = delta.hot_room_bytes;
   for (const wire::OrderDone& done : delta.done) orders_.on_done(member, done);
   note_losses(copies.losses, delta.losses, now);
+  note_room(member);
   if (copies.needs_rescan && !member.drains() && pass_backoff(copies.rescan_backoff, now)) {
     copies.needs_rescan = false;
     scan_soon(member, true);
@@ -393,9 +412,7 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
     return source.orders.keys_out < kWindowKeys && source.orders.bytes_out < kWindowBytes;
   };
   if (queue.blocks.empty() || !has_room()) return;
-  const auto reaches = [&](const Member& other) {
-    return source.state.route != wire::Route::kOwnHost || other.host == source.host;
-  };
+  const auto reaches = [&](const Member& other) { return can_pull_from(source, other); };
   // A copy can fail because two nodes cannot reach each other. Use the number of failures as the
   // random seed, so that a retry picks a different destination.
   DestinationChooser chooser(members_.table(), queue.num_failures);
@@ -406,21 +423,39 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
   for (size_t i = 0; i < some.size() && has_room(); ++i, queue.blocks.pop_front()) {
     const UnderReplicatedBlock& block = some[i];
     Replicas& replicas = all[i];
-    if (!count_under_replicated(source, block, replicas)) continue;
+    if (!replicas.has(source)) continue;
+    const bool is_short = count_under_replicated(source, block, replicas);
     for (Member* const coming : orders_.destinations_of(block.key)) {
       // The block is already being copied to another node. That copy may still fail, so a drain
       // must wait for its result.
-      if (block.reason == CopyReason::kDrain) return;
-      replicas.count += replicas.has(*coming) ? 0 : 1;
+      if (is_short && block.reason == CopyReason::kDrain) return;
+      if (replicas.has(*coming)) continue;
+      ++replicas.count;
       replicas.holders.push_back(coming);
     }
-    for (; replicas.count < block.replicas; ++replicas.count) {
+    if (block.kept) order_pins(source, block, replicas.holders);
+    for (; is_short && replicas.count < block.replicas; ++replicas.count) {
       Member* const to =
           chooser.choose(block.key, block.bytes, now - block.used_at, replicas.holders, reaches);
       if (to == nullptr) break;
       orders_.add(source, *to, block);
       replicas.holders.push_back(to);
     }
+  }
+}
+
+// A replica may lack the persistent pin, for example after its node has crashed. Its node therefore
+// gets an order for a copy, which carries the pin. A node whose replica is pinned skips the order.
+void CopyScheduler::order_pins(Member& source, const UnderReplicatedBlock& block,
+                               const Nodes& holders) {
+  int left = block.replicas - (source.counts_as_replica() ? 1 : 0);
+  for (Member* const holder : holders) {
+    if (holder == &source || !holder->is_destination() || holder->node.version < 6 ||
+        !can_pull_from(source, *holder))
+      continue;
+    if (left-- <= 0) return;
+    // Each failed order queues its block again, so a second order would double the queue each time.
+    if (!orders_.is_pin_coming(block.key, *holder)) orders_.add(source, *holder, block);
   }
 }
 

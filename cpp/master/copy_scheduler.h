@@ -12,7 +12,9 @@
 //   4. C fetches K. It reports the new block first, and then that the copy is done.
 //
 // There is no point in copying a block that the destination would evict immediately. If no node
-// would keep the block, it stays under-replicated.
+// would keep the block, it stays under-replicated until a node gains room.
+//
+// A repair or a drain also gives a block's persistent pin to the replicas that lack it.
 //
 // When a node evicts a replica, the scheduler does not react by making a new one.
 //
@@ -98,6 +100,7 @@ class CopyScheduler {
   std::vector<Replicas> locate(std::span<const BlockKey> keys) const;
   void on_loss(bool repairs, bool restarts_drains = true);
   void note_losses(MemberCopies::Losses& losses, uint64_t reported, Nanos now);
+  void note_room(Member& member);
   void on_destination(Member& member);
   void end_restarts(const std::function<bool(const Away&)>& ends, bool repairs);
   void note_drain(Member& member, const wire::CopyDelta& delta);
@@ -111,6 +114,7 @@ class CopyScheduler {
                               const Replicas& replicas);
   void recheck(std::span<const BlockKey> keys);
   void order_queued(Member& source, Nanos now);
+  void order_pins(Member& source, const UnderReplicatedBlock& block, const Nodes& holders);
   void rescan_other_holders(std::span<const BlockKey> keys, NodeNumber source);
   void on_order_end(const CopyOrders::Flight& flight, const wire::OrderDone& done);
 

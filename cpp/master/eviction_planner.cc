@@ -5,6 +5,8 @@
 namespace kvstore {
 namespace {
 
+using Occasion = wire::EvictionHint::Occasion;
+
 // To stay short, one call to exchange() handles about this many blocks at most. The limit applies
 // separately to reading prompts and to choosing blocks to evict.
 constexpr size_t kWorkPerExchange = 16384;
@@ -25,9 +27,9 @@ void leave_plan(MemberHints& node) {
 
 // Queues a hint for the node: "keep this block" if `retain` is true, and otherwise "evict it
 // first". If the queue is full, the hint is dropped.
-void send(MemberHints& node, const BlockKey& key, bool retain) {
+void send(MemberHints& node, const BlockKey& key, bool retain, Occasion occasion) {
   if (node.capacity_bytes == 0 || node.unsent.size() == wire::kHintsMax) return;
-  node.unsent.push_back({key, retain});
+  node.unsent.push_back({key, retain, occasion});
   if (retain) return;
   ++node.num_unsent;
   update_hinted_bytes(node);
@@ -62,14 +64,18 @@ std::vector<bool> EvictionPlanner::classify(std::span<const BlockKey> keys, bool
   for (const BlockKey& key : keys) {
     for (size_t rank = 0; rank < num_shards(key); ++rank) shards.push_back(shard_of(key, rank));
   }
+  ++num_prompts_;
   std::vector<bool> held;
   const std::vector<Holders> found = index_.locate(shards, false);
   for (size_t i = 0; i < shards.size(); ++i) {
     if (shards[i] == shard_of(shards[i], 0)) held.push_back(true);
     if (found[i].nodes.empty()) held.back() = false;
     for (const NodeNumber number : found[i].nodes) {
-      if (const auto at = members_->find(number); at != members_->end())
-        send(at->second->hints, shards[i], retain);
+      const auto at = members_->find(number);
+      if (at == members_->end()) continue;
+      MemberHints& node = at->second->hints;
+      const bool is_first = std::exchange(node.last_prompt, num_prompts_) != num_prompts_;
+      send(node, shards[i], retain, is_first ? Occasion::kNewPrompt : Occasion::kSamePrompt);
     }
   }
   return held;
@@ -123,7 +129,8 @@ void EvictionPlanner::step(MemberHints& node, std::span<const StripeDelta> delta
   for (const StripeDelta& delta : deltas) {
     for (const BlockEvent& event : delta.events) {
       const auto retain = plan_->moved(event.key, event.tier != TierKind::kNone);
-      if (retain && event.tier == TierKind::kMemory) send(node, event.key, *retain);
+      if (retain && event.tier == TierKind::kMemory)
+        send(node, event.key, *retain, Occasion::kArrival);
     }
   }
   if (now >= upkeep_at_) {

@@ -52,6 +52,7 @@ class EvictionPlanner final : public Plan::Store {
   // These are the total DRAM and SSD capacities of the nodes for which the master plans evictions.
   uint64_t dram_bytes_ = 0, ssd_bytes_ = 0;
   Nanos upkeep_at_ = 0;
+  uint64_t num_prompts_ = 0;  // It counts the calls of classify(), each for one prompt's blocks.
   std::map<std::string, Plan::Tenant> tenants_;
   std::unique_ptr<Plan> plan_;
 };

@@ -28,6 +28,7 @@ void Master::on_event(Member& member, Members::Event event) {
   if (event == kGone) {
     feed_.end(member);
     namespaces.forget(member);
+    registry.on_gone(member);
   }
   copies_.on_event(member, event);
 }
@@ -106,7 +107,8 @@ std::vector<MemberStatus> Master::members(Nanos now) const {
         now < member->slow_until || other_masters.considers_slow(member->node.epoch, now);
     all.push_back({member->node, member->state, member->reported_at, slow,
                    now < member->restarts_until, member->revocations_seen, member->record.is_absent,
-                   registry.can_be_owed(*member), member->release, member->disks_full});
+                   registry.can_be_owed(*member), member->release, member->disks_full,
+                   leadership.state(now).leads && member->has_copy_work(now)});
     NodeLoad& load = all.back().state.load;
     load.draining = load.draining && !member->node.suspect;
     if (load.spare_bytes != NodeLoad::kUnbounded)

@@ -46,6 +46,7 @@ struct MemberStatus {
   bool absent = false, can_be_owed = false;
   std::string release{};
   uint32_t disks_full = 0;
+  bool has_copy_work = false;
 };
 
 class Master {

@@ -43,6 +43,7 @@ struct UnderReplicatedBlock {
   uint8_t replicas = 0;
   wire::CopyReason reason{};
   uint8_t failures = 0;
+  bool kept = false;  // It is true if the source's replica has a persistent pin.
 };
 
 // MemberOrders is the state that CopyOrders keeps for one member.
@@ -62,11 +63,14 @@ struct MemberCopies {
   // `resumes` is true while the node is coming back from a warm restart.
   bool resumes = false;
   uint64_t hot_room_bytes = 0;
+  // This is the least free space that the node has reported since it last gained room.
+  uint64_t least_free_bytes = UINT64_MAX;
   // A Backoff spaces out the scans that a recurring fault asks for.
   struct Backoff {
     Nanos next_at = 0, delay = 0;
   };
-  // `needs_rescan` is true if another node has failed to copy a block that this node must repair.
+  // `needs_rescan` is true if another node has failed to copy a block that this node must repair,
+  // or has gained room for it.
   bool needs_rescan = false;
   Backoff rescan_backoff;
   struct Losses {
@@ -152,6 +156,7 @@ struct MemberHints {
   uint64_t ssd_bytes = 0, free_bytes = 0;
   Nanos reported_at = 0;
   std::vector<wire::EvictionHint> unsent;
+  uint64_t last_prompt = 0;  // The node's latest hint was for the prompt with this number.
   // These fields count the "evict first" hints for this node. `num_unsent` is for the master's next
   // reply, and `num_sent` is for its previous reply.
   uint64_t num_unsent = 0, num_sent = 0;
@@ -188,6 +193,11 @@ struct Member {
   MemberUsage usage;
   MemberHints hints;
 
+  // Returns whether the leader has begun, or is about to begin, to count or copy this node's blocks.
+  bool has_copy_work(Nanos now) const {
+    return copies.scan.pass != MemberCopies::Pass::kNone || copies.scan_due <= now ||
+           !copies.queue.blocks.empty() || orders.keys_out > 0;
+  }
   bool drains() const { return copies.drain.number != 0; }
   bool is_source() const { return copies.known && !node.suspect && !copies.restarts; }
   bool is_destination() const { return is_source() && !drains(); }

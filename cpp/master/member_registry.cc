@@ -309,6 +309,25 @@ void MemberRegistry::leave(const Member& member) {
   publish();
 }
 
+void MemberRegistry::on_gone(const Member& member) {
+  std::erase_if(heard_, [this](uint64_t epoch) { return member_records_.find(epoch) == nullptr; });
+  if (member.state.load.known) heard_.insert(member.node.epoch);
+}
+
+std::vector<std::string> MemberRegistry::unheard_expired(bool empties) {
+  const auto lock = members_.lock();
+  std::vector<std::string> addresses;
+  for (const uint64_t epoch : member_records_.to_defer_for(wire::Missed::kEverything)) {
+    const MemberRecords::Record& record = *member_records_.find(epoch);
+    if (heard_.contains(epoch) || members_.with_epoch(epoch) != nullptr || record.storage.empty())
+      continue;
+    addresses.push_back(record.node.address);
+    if (empties) member_records_.defer_all(epoch, wire::Missed::kEverything);
+  }
+  publish();
+  return addresses;
+}
+
 void MemberRegistry::add_unresponsive(const MemberRecords::Record& record, Nanos now) {
   if (const Member* const row = members_.with_epoch(record.node.epoch)) {
     if (!row->record.is_absent || record.state != MemberRecords::State::kActive) return;

@@ -44,6 +44,7 @@ class MemberRegistry {
   // Removes a node that is leaving the cluster for good, and erases its record from the state
   // store.
   void leave(const Member& member);
+  void on_gone(const Member& member);
   const MemberRecords& member_records() const { return member_records_; }
 
   // ---- removals
@@ -57,6 +58,9 @@ class MemberRegistry {
   // defer() starts a write to the state store. This function returns the result of that write, or
   // nullopt if it is still pending.
   std::optional<wire::Deferred> deferred(const Deferring& deferring) const;
+  // Returns the addresses of the expired nodes that this master has never heard. It does not know
+  // their namespaces, so a clear by tenant or model passes `empties` to make them begin empty.
+  std::vector<std::string> unheard_expired(bool empties);
 
   // ---- storing: these methods wrap those of MemberRecords
   void await_store();
@@ -90,6 +94,7 @@ class MemberRegistry {
   // publish() saves member_records_.changes() here, so that its next call can return early if
   // nothing has changed.
   uint64_t published_ = 0;
+  std::set<uint64_t> heard_;  // These nodes had reported to this master before they left its list.
   std::atomic<uint64_t> digest_{1};
   std::atomic<bool> any_forgotten_{false}, durable_{false}, stores_removals_{false};
 };

@@ -75,6 +75,14 @@ class OtherMasters {
     return all;
   }
 
+  // Returns when each other master's statistics last arrived, by the master's name.
+  std::map<uint64_t, Nanos> heard_at() const {
+    std::map<uint64_t, Nanos> all;
+    const std::lock_guard lock(mutex_);
+    for (const auto& [name, master] : masters_) all[name] = master.heard;
+    return all;
+  }
+
   bool any(Nanos now) const {
     const std::lock_guard lock(mutex_);
     return std::ranges::any_of(masters_, [&](const auto& each) {

@@ -68,11 +68,18 @@ void CopyScheduler::take_candidates(Member& member, const wire::CopyDelta& delta
   for (size_t i = 0; i < all.size(); ++i) {
     const wire::ReplicaCandidate& candidate = delta.candidates[i];
     const UnderReplicatedBlock block{
-        candidate.key, candidate.bytes, now - candidate.age, candidate.replicas,
-        member.drains() ? wire::CopyReason::kDrain : wire::CopyReason::kRepair};
+        candidate.key,
+        candidate.bytes,
+        now - candidate.age,
+        candidate.replicas,
+        member.drains() ? wire::CopyReason::kDrain : wire::CopyReason::kRepair,
+        0,
+        candidate.kept};
     const bool is_new = block.used_at >= copies.drain.covered_until;
     if (pass != Pass::kDrainCount && pass != Pass::kDryRun) {
-      if (count_under_replicated(member, block, all[i]) && is_new && pass != Pass::kRecount)
+      // The master does not know which replicas are pinned, so it queues every kept block.
+      const bool is_short = count_under_replicated(member, block, all[i]);
+      if (((is_short && is_new) || block.kept) && pass != Pass::kRecount)
         copies.queue.blocks.push_back(block);
       continue;
     }
@@ -86,7 +93,11 @@ void CopyScheduler::take_candidates(Member& member, const wire::CopyDelta& delta
     if (!all[i].has(member)) continue;
     const size_t others = pass == Pass::kDryRun ? static_cast<size_t>(elsewhere) : all[i].count;
     ++count.blocks;
-    if (others >= candidate.replicas) continue;
+    if (others >= candidate.replicas) {
+      count.young +=
+          candidate.kept && pass == Pass::kDrainCount ? 1 : 0;  // Its pin must move, too.
+      continue;
+    }
     ++(others == 0 ? count.only_here : count.under_replicated_blocks);
     count.only_here_bytes += others == 0 ? candidate.bytes : 0;
     count.young +=

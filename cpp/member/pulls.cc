@@ -63,7 +63,8 @@ std::optional<Pulls::Pull> Pulls::next(Nanos now) {
     // later.
     if (std::erase_if(keys, [&](const BlockKey& key) { return replicas.refuses(key, now); }) > 0)
       pull.done.failed = true;
-    std::erase_if(keys, [&](const BlockKey& key) { return replicas.holds_in_memory(key); });
+    std::erase_if(
+        keys, [&](const BlockKey& key) { return replicas.holds_in_memory(key, pull.order.pins); });
     if (keys.empty() || node_.replication().draining()) {
       finish(pull);
       continue;

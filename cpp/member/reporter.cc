@@ -1,6 +1,7 @@
 #include "member/reporter.h"
 
 #include <algorithm>
+#include <set>
 #include <utility>
 #include "values/timing.h"
 #include "wire/resolver.h"
@@ -48,6 +49,7 @@ std::deque<wire::Report> messages_of(const std::vector<StripeChanges>& reports) 
 Reporter::Reporter(Agent& agent, size_t index, Address master)
     : agent_(agent), node_(agent.node), index_(index), addresses_{std::move(master)} {
   agent_.lease.expect(node_, index_);
+  agent_.restoration.expect(index_);
 }
 
 // ---- joining -----------------------------------------------------------------------------------
@@ -56,6 +58,7 @@ std::optional<wire::Join> Reporter::on_connected(uint64_t master_epoch, uint16_t
                                                  Advertised advertised, Nanos now) {
   if (!agent_.orders.on_connect(index_, master_epoch)) {
     agent_.lease.drop(index_);
+    agent_.restoration.on_membership(index_, 0);
     return std::nullopt;
   }
   connection_.version = version;
@@ -122,6 +125,7 @@ Nanos Reporter::on_lost(const std::string& error, Nanos now) {
     node_.blocks().change_log.resync(index_);
   }
   agent_.orders.on_disconnect(index_);
+  if (agent_.restoration.on_membership(index_, 0)) agent_.wake();
   if (!error.empty() && (error != logged_ || now - logged_at_ > timing.member.warn_again) &&
       (failovers_left_ > 0 || turn_ % addresses_.size() == 0)) {
     agent_.options.log("warning", "no master", {{"master", dial().text()}, {"why", error}});
@@ -308,14 +312,24 @@ bool Reporter::usage_is_urgent() {
 }
 
 void Reporter::add_usage(wire::Report* report, Nanos now) {
-  std::vector<wire::NamespaceUsage> usage = node_.blocks().quotas.usage();
-  const std::vector<wire::NamespaceUsage>& before = connection_.usage_reported;
+  const NamespaceRegistry& registry = node_.blocks().namespaces;
+  auto& reported = connection_.usage_reported;
+  std::vector<const Namespace*> spaces =
+      std::exchange(connection_.has_reported_usage, true) ? registry.in_use() : registry.all();
+  const size_t num_in_use = spaces.size();
+  // A namespace that has gone out of use is reported once more, in case its last change was not.
+  const std::set<const Namespace*> in_use(spaces.begin(), spaces.end());
+  for (const auto& [space, usage] : reported) {
+    if (!in_use.contains(space)) spaces.push_back(space);
+  }
+  const std::vector<wire::NamespaceUsage> usage = node_.blocks().quotas.usage(spaces);
   for (size_t i = 0; i < usage.size(); ++i) {
-    if (i >= before.size() || usage[i] != before[i]) report->usage.push_back(usage[i]);
+    const auto [before, is_new] = reported.try_emplace(spaces[i], usage[i]);
+    if (is_new || before->second != usage[i]) report->usage.push_back(before->second = usage[i]);
+    if (i >= num_in_use) reported.erase(before);
   }
   report->wants_quotas = true;
   committed_reported_ = node_.blocks().table.counters().committed_bytes.load();
-  connection_.usage_reported = std::move(usage);
   usage_reported_at_ = now;
 }
 
@@ -346,11 +360,12 @@ bool Reporter::on_reply(wire::Reported reply, Nanos now) {
   apply(reply.namespaces, reply.missed, now);
   if (reply.member_records != 0) node_.replication().member_records.store(reply.member_records);
   bool has_work = agent_.restoration.on_registered(reply, now);
-  has_work |= agent_.restoration.on_reply(sent.version >= 4 ? reply.recorded : reply.knows_versions,
-                                          dial(), now);
+  const bool caught_up = sent.version >= 4 ? reply.recorded : reply.knows_versions;
+  if (caught_up) has_work |= agent_.restoration.on_membership(index_, reply.membership_id);
+  has_work |= agent_.restoration.on_reply(caught_up, dial(), now);
   if (reply.has_quotas) {
     Quotas::UsageByTenant own;
-    for (const wire::NamespaceUsage& each : sent.usage_reported) {
+    for (const auto& [space, each] : sent.usage_reported) {
       wire::Use& sum = own[each.label.tenant];
       sum = {sum.dram + each.use.dram, sum.ssd + each.use.ssd, sum.pinned + each.use.pinned};
     }

@@ -62,7 +62,8 @@ class Reporter {
     Nanos asked_at = 0;
     uint64_t namespaces_reported = 0, versions_seen = 0;
     uint64_t revocations_reported = 0, revocations_seen = 0;
-    std::vector<wire::NamespaceUsage> usage_reported;
+    std::map<const Namespace*, wire::NamespaceUsage> usage_reported;
+    bool has_reported_usage = false;
     // The master resends the remove requests that this node missed while offline. Their ids stay in
     // this list until the node acknowledges them.
     std::vector<uint64_t> unacknowledged;

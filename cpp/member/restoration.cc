@@ -29,6 +29,7 @@ bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
   for (const wire::Missed& each : missed) {
     if (!durable_.try_emplace(each.name, false).second) continue;
     const bool before_pins = node_.is_restoring();
+    if (before_pins && each.unpins) node_.blocks().replicas.doubts_pins.store(true);
     apply(each, now);
     // If the node is still restoring its old pins, it could bring back a pin that we have just
     // removed. In that case, save the unpin request and repeat it later.
@@ -102,6 +103,34 @@ bool Restoration::on_registered(const wire::Reported& reply, Nanos now) {
   return std::exchange(mark_seen_, name) != name;
 }
 
+void Restoration::expect(size_t master) {
+  const std::lock_guard lock(mutex_);
+  memberships_.try_emplace(master);
+}
+
+bool Restoration::on_membership(size_t master, uint64_t id) {
+  const std::lock_guard lock(mutex_);
+  return std::exchange(memberships_[master], id) != id && !serves_.load();
+}
+
+// Returns the time from which the old blocks may be served, or kNever while the masters disagree.
+Nanos Restoration::masters_agree_at(Nanos now) {
+  if (is_reported_.load()) return now;  // The node has no old blocks.
+  const std::lock_guard lock(mutex_);
+  if (awaits_masters_until_ == 0) awaits_masters_until_ = now + timing.member.join_again;
+  std::set<std::optional<uint64_t>> ids;
+  for (const auto& [master, id] : memberships_) ids.insert(id);
+  ids.erase(0);
+  const bool awaits = ids.erase(std::nullopt) > 0;
+  if (ids.size() <= 1) return awaits ? awaits_masters_until_ : now;
+  if (!std::exchange(warned_of_masters_, true)) {
+    log_("warning", "old blocks wait",
+         {{"why", "this node's masters share no state, so one may not know another's removals"},
+          {"remedy", "give all masters the same --etcd, or run only one"}});
+  }
+  return kNever;
+}
+
 void Restoration::describe(wire::Join* join, Nanos now) const {
   const std::lock_guard lock(mutex_);
   if (membership_id_ == 0) return;
@@ -139,20 +168,23 @@ bool Restoration::on_reply(bool caught_up, const Address& master, Nanos now) {
 }
 
 Nanos Restoration::advance(Nanos now) {
-  if (!caught_up_.load() && node_.warm_restart().pending() && now >= pool_expires_) {
+  const Nanos serves_at = serves_.load() ? now : caught_up_.load() ? masters_agree_at(now) : kNever;
+  const bool serves = serves_at <= now;
+  serves_.store(serves);
+  if (!serves && node_.warm_restart().pending() && now >= pool_expires_) {
     add_notice("warning",
                "no master has said within --keep-pool-s what was cleared or removed, so "
                "the kept pool's " +
                    std::to_string(node_.warm_restart().drop()) + " blocks are dropped");
     node_.room_freed();
   }
-  if (caught_up_.load()) {
+  if (serves) {
     if (node_.tier() != nullptr) node_.tier()->release();
     node_.serve_kept_blocks();
   }
   if (node_.is_restoring()) {
-    if (caught_up_.load()) return now + timing.member.report_pause;
-    return node_.warm_restart().pending() ? pool_expires_ : kNever;
+    if (serves) return now + timing.member.report_pause;
+    return std::min(serves_at, node_.warm_restart().pending() ? pool_expires_ : kNever);
   }
   if (round_.load() == 0) round_.store(node_.report_rounds().next());
 
@@ -169,6 +201,12 @@ Nanos Restoration::advance(Nanos now) {
   for (const wire::Missed& missed : applied) {
     if (missed.unpins) apply(missed, now);
   }
+  lock.lock();
+  // The loss makes the leader scan again, and hand on the pins that have stayed.
+  if (std::ranges::none_of(undurable_, &wire::Missed::unpins) &&
+      node_.blocks().replicas.doubts_pins.exchange(false))
+    node_.blocks().change_log.note_loss();
+  lock.unlock();
   if (node_.tier() != nullptr && !node_.tier()->wait_durable(now + kJournalTimeout))
     return now + timing.member.join_again;
   lock.lock();

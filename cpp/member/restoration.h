@@ -31,6 +31,12 @@ class Restoration {
   // Handles a master's confirmation that this node is durably registered. Call this before
   // on_reply(). Returns true if the caller should run advance().
   bool on_registered(const wire::Reported& reply, Nanos now);
+  // Masters that share no state do not know each other's removals. So the old blocks stay hidden while
+  // two masters name different memberships, and for a moment while an expected master has named none.
+  void expect(size_t master);
+  // Pass an `id` of 0 for a master that has no state or is unreachable. Returns true if the caller
+  // should run advance().
+  bool on_membership(size_t master, uint64_t id);
   // Adds the id of the node's last cluster to the join request, so that a master can tell a
   // returning node from a new one.
   void describe(wire::Join* join, Nanos now) const;
@@ -54,11 +60,13 @@ class Restoration {
  private:
   void apply(const wire::Missed& missed, Nanos now);
   void drop_stale_blocks(bool with_memory);
+  Nanos masters_agree_at(Nanos now);
 
   Node& node_;
   const LogEvent log_;
   const Nanos pool_expires_;
-  std::atomic<bool> caught_up_{false};
+  // `caught_up_` is true once one master has sent its removals, and `serves_` once all agree.
+  std::atomic<bool> caught_up_{false}, serves_{false};
   // `round_` is the number of the first round of reports after all blocks were restored.
   std::atomic<uint64_t> round_{0};
   std::atomic<bool> is_reported_;
@@ -67,7 +75,9 @@ class Restoration {
   std::map<uint64_t, bool> durable_;
   std::vector<wire::Missed> undurable_;
   uint64_t membership_id_ = 0, mark_seen_ = 0;
-  Nanos warned_at_ = 0, registered_at_ = 0;
+  std::map<size_t, std::optional<uint64_t>> memberships_;  // The key is the master's index.
+  Nanos warned_at_ = 0, registered_at_ = 0, awaits_masters_until_ = 0;
+  bool warned_of_masters_ = false;
   std::vector<size_t> outdated_;
 };
 

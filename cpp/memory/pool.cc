@@ -5,6 +5,7 @@
 #include <cassert>
 #include <cstdio>
 #include <cstdlib>
+#include <new>
 
 namespace kvstore {
 namespace {
@@ -96,6 +97,7 @@ SlotId Pool::new_slot() {
   } else {
     require_in_pool(slots_.size() < segment_.slots_max(), "headers suffice for the smallest slots");
     slot = static_cast<SlotId>(slots_.size());
+    vacant_slots_.reserve(std::bit_ceil(slots_.size() + 1));  // So drop_slot() never allocates.
     slots_.emplace_back();
     segment_.header(slot).generation.store(1, std::memory_order_relaxed);
   }
@@ -165,9 +167,9 @@ std::optional<uint32_t> Pool::take_frame() {
 void Pool::cut(uint32_t frame, SizeClass size_class) {
   const uint32_t cells = cells_per_frame(size_class);
   Frame& record = frames_[frame];
+  record.cells = std::make_unique<SlotId[]>(cells);
   record.kind = FrameKind::kCut;
   record.size_class = size_class;
-  record.cells = std::make_unique<SlotId[]>(cells);
   std::fill_n(record.cells.get(), cells, kNoSlot);
   link(idle_, frame);
   ++num_idle_of_[size_class];
@@ -285,7 +287,6 @@ uint32_t Pool::allocate_adjacent_cells(uint32_t frame, uint32_t most, SlotId slo
     best_cells = run;
     best = index + 1 - run;
   }
-  std::fill_n(record.cells.get() + best, best_cells, slot);
   const uint64_t offset = uint64_t{frame} * kFrameBytes + best * cell_bytes(kLargeClass);
   const uint64_t bytes = best_cells * cell_bytes(kLargeClass);
   Extents& extents = large->extents;
@@ -294,6 +295,7 @@ uint32_t Pool::allocate_adjacent_cells(uint32_t frame, uint32_t most, SlotId slo
   } else {
     extents.push_back({offset, bytes});
   }
+  std::fill_n(record.cells.get() + best, best_cells, slot);
   record.num_owned += best_cells;
   num_open_cells_ -= best_cells;
   if (record.num_owned == end) unlink(open_, frame);
@@ -302,9 +304,10 @@ uint32_t Pool::allocate_adjacent_cells(uint32_t frame, uint32_t most, SlotId slo
 
 // Releases the memory of an unused large allocation, so that blocks of other sizes can use it.
 void Pool::destroy_large_slot(SlotId slot) {
-  unlist_large(slot);
-  const LargeSlot large = std::move(large_.at(slot));
-  large_.erase(slot);
+  // After a failed allocation, a slot is on no free list, and it may have no memory yet.
+  if (slots_[slot].state != SlotState::kVacant) unlist_large(slot);
+  const auto known = large_.extract(slot);
+  const LargeSlot large = known ? std::move(known.mapped()) : LargeSlot();
   const uint32_t all = cells_per_frame(kLargeClass);
   for_each_run(large.extents, [&](uint32_t frame, uint32_t first, uint32_t cells) {
     Frame& record = frames_[frame];
@@ -351,7 +354,13 @@ std::optional<SlotId> Pool::take_small(SizeClass size_class) {
   if (list.size == 0 && carving_[size_class] == kNoFrame) {
     const auto fresh = take_frame();
     if (!fresh) return std::nullopt;
-    cut(*fresh, size_class);
+    try {
+      drop_slot(new_slot());  // The frame's first cell then gets its slot without an allocation.
+      cut(*fresh, size_class);
+    } catch (const std::bad_alloc&) {
+      mark_frame_free(*fresh);
+      throw;
+    }
     carving_[size_class] = *fresh;
   }
   const SlotId slot = list.size > 0 ? pop_free(list) : carve(size_class);
@@ -377,20 +386,35 @@ std::optional<SlotId> Pool::take_large(uint32_t cells) {
   }
   const SlotId slot = new_slot();
   slots_[slot].size_class = kLargeClass;
-  LargeSlot& large = large_[slot];
-  large.cells = cells;
-  const auto take_run = [&](uint32_t frame, uint32_t most) {
-    return allocate_adjacent_cells(frame, most, slot, &large);
-  };
-  uint32_t left = cells;
-  for (const uint32_t frame : collect_frames(std::min(cells / all, num_free_frames_))) {
-    cut(frame, kLargeClass);
-    left -= take_run(frame, all);
+  std::vector<uint32_t> fresh;
+  try {
+    LargeSlot& made = large_[slot];
+    uint32_t left = made.cells = cells;
+    fresh = collect_frames(std::min(cells / all, num_free_frames_));
+    for (const uint32_t frame : fresh) {
+      cut(frame, kLargeClass);
+      left -= allocate_adjacent_cells(frame, all, slot, &made);
+    }
+    while (left > 0) {
+      if (open_.size == 0) cut((fresh = collect_frames(1)).front(), kLargeClass);
+      left -= allocate_adjacent_cells(open_.head, left, slot, &made);
+    }
+  } catch (const std::bad_alloc&) {
+    for (const uint32_t frame : fresh) {
+      if (frames_[frame].num_owned > 0) continue;
+      if (frames_[frame].kind == FrameKind::kCut) {
+        num_open_cells_ -= all;
+        unlink(open_, frame);
+        unlink(idle_, frame);
+        --num_idle_of_[kLargeClass];
+      }
+      mark_frame_free(frame);
+    }
+    slots_[slot].state = SlotState::kVacant;
+    destroy_large_slot(slot);
+    throw;
   }
-  while (left > 0) {
-    if (open_.size == 0) cut(collect_frames(1).front(), kLargeClass);
-    left -= take_run(open_.head, left);
-  }
+  const LargeSlot& large = large_.at(slot);
   count_taken(large, true);
   segment_.header(slot).offset = large.extents.front().offset;
   return slot;
@@ -418,6 +442,17 @@ std::optional<SlotId> Pool::take_slot(const Shape& shape, SizeClass own) {
 }
 
 Pool::Taken Pool::grant(SlotId slot, uint64_t bytes) {
+  Extents extents;
+  try {
+    extents = first_extents(slot, bytes);
+  } catch (const std::bad_alloc&) {  // Only a large slot has more extents than fit inline.
+    const LargeSlot& large = large_.at(slot);
+    num_borrowed_[large.borrower] -= large.cells;
+    count_taken(large, false);
+    slots_[slot].state = SlotState::kVacant;
+    destroy_large_slot(slot);
+    throw;
+  }
   slots_[slot].state = SlotState::kGranted;
   slots_[slot].entry = kNoEntry;
   taken_bytes_ += slot_bytes(slot);
@@ -426,7 +461,7 @@ Pool::Taken Pool::grant(SlotId slot, uint64_t bytes) {
   // block is fully written, so add 2.
   const uint64_t generation = segment_.header(slot).generation.load(std::memory_order_relaxed) + 2;
   segment_.header(slot).generation.store(generation, std::memory_order_release);
-  return Taken{slot, generation, first_extents(slot, bytes)};
+  return Taken{slot, generation, std::move(extents)};
 }
 
 std::optional<Pool::Taken> Pool::take(uint64_t bytes) {
@@ -499,10 +534,15 @@ void Pool::free(SlotId slot) {
     return;
   }
   const LargeSlot& large = large_.at(slot);
-  push_free(free_large_[large.cells], slot);
-  num_free_list_cells_ += large.cells;
   num_borrowed_[large.borrower] -= large.cells;
   count_taken(large, false);
+  try {
+    push_free(free_large_[large.cells], slot);
+    num_free_list_cells_ += large.cells;
+  } catch (const std::bad_alloc&) {  // The slot cannot be kept for reuse, so its cells go back.
+    record.state = SlotState::kVacant;
+    destroy_large_slot(slot);
+  }
 }
 
 }  // namespace kvstore

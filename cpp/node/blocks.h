@@ -63,7 +63,7 @@ class Blocks {
   Quotas quotas;
   PlannedOrder planned;
   Victims victims{segment_.num_frames(), stripes, clock, order, quotas, planned};
-  EvictionHints hints{stripes, namespaces, planned, tier_index};
+  EvictionHints hints{stripes, namespaces, clock, planned, tier_index};
   BlockTable table;
   TimedPins timed_pins{table, segment_.bytes()};
   RegisteredPrefixes chains;

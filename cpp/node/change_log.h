@@ -29,8 +29,8 @@ class ChangeLog {
   void add(const LockedStripe& stripe, const BlockKey& key, const Namespace& space, TierKind tier) {
     watches_.add(space, key);
     for (Log& log : logs_[stripe]) {
-      if (log.events.size() == kEventsMax) log = {false, {}, std::move(log.eviction_records)};
-      if (log.synced) log.events.push_back({key, tier});
+      if (log.synced && !append(&log.events, {key, tier}))
+        log = {false, {}, std::move(log.eviction_records)};
     }
   }
   // Records why the node no longer holds a block in any tier, or why it refused to store the block.
@@ -40,8 +40,7 @@ class ChangeLog {
     eviction_records_.add(eviction_record, monotonic_now());
     for (Log& log : logs_[stripe]) {
       const bool listens = log.synced || !log.eviction_records.empty();
-      if (listens && log.eviction_records.size() < kEventsMax)
-        log.eviction_records.push_back(eviction_record);
+      if (listens) append(&log.eviction_records, eviction_record);
     }
   }
   bool is_synced(const LockedStripe& stripe, size_t master) const {
@@ -95,6 +94,17 @@ class ChangeLog {
     StripeItems<BlockEvent> events;
     StripeItems<EvictionRecord> eviction_records;
   };
+  // Returns false if the queue is full or memory has run out. The caller is in the middle of changing
+  // the block table, so this function must not throw.
+  template <class Item>
+  static bool append(StripeItems<Item>* queue, const Item& item) try {
+    if (queue->size() == kEventsMax) return false;
+    queue->push_back(item);
+    return true;
+  } catch (const std::bad_alloc&) {
+    return false;
+  }
+
   const Stripes& stripes_;
   EvictionRecords& eviction_records_;
   const bool log_evictions_;

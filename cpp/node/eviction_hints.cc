@@ -7,26 +7,34 @@ void EvictionHints::apply(const wire::EvictionPlan& plan, Nanos now) {
   const PlanTerms terms = planned_.renew(plan, now);
   if (Tier* const tier = tier_index_.tier()) tier->follow(terms);
   Spaces demoted = plan.hints.empty() ? Spaces{} : spaces();
-  size_t place = 0;
-  for (const wire::EvictionHint& hint : plan.hints)
-    classify(hint.key, hint.retain, demoted, now, place++);
+  using enum wire::EvictionHint::Occasion;
+  uint64_t batch = BatchClock::at(now);
+  size_t depth = 0;
+  for (const wire::EvictionHint& hint : plan.hints) {
+    if (hint.occasion == kNewPrompt && hint.retain) {
+      batch = clock_.next(now);
+      depth = 0;
+    }
+    classify(hint.key, hint.retain, demoted, now,
+             hint.occasion == kArrival ? std::nullopt : std::optional(stamp_in(batch, depth++)));
+  }
 }
 
 EvictionHints::Spaces EvictionHints::spaces() const {
-  Spaces all = tier_index_.tier() == nullptr ? Spaces{} : namespaces_.all();
+  Spaces all = tier_index_.tier() == nullptr ? Spaces{} : namespaces_.in_use();
   std::erase_if(all, [](const Namespace* space) { return space->ssd_bytes.load() == 0; });
   return all;
 }
 
 bool EvictionHints::classify(const BlockKey& key, std::optional<bool> retain, Spaces& demoted,
-                             Nanos now, size_t place) {
+                             Nanos now, std::optional<Stamp> used) {
   const uint64_t hash = stripes_.hash(key);
-  const Stamp stamp = make_stamp(BatchClock::at(now), std::min<size_t>(place, kBatchBlocksMax - 1));
   const LockedStripe stripe = stripes_.lock(hash);
   bool in_dram = false;
   stripe->find_if(hash, [&](uint32_t id) {
     if (stripe->entry(id).key != key) return false;
-    if (retain) planned_.classify(stripe, id, *retain, stamp);
+    if (retain && used) planned_.classify(stripe, id, *retain, *used);
+    if (retain && !used) planned_.classify_arrival(stripe, id, *retain, now);
     in_dram = true;
     return false;
   });
@@ -35,7 +43,7 @@ bool EvictionHints::classify(const BlockKey& key, std::optional<bool> retain, Sp
     const auto ref = tier_index_.find(stripe, {key, *space, hash});
     if (!ref) continue;
     // The eviction policy wants to keep this block, so mark it as recently used on the SSD.
-    if (retain == true) tier_index_.tier()->touch(*ref, stamp, 1);
+    if (retain == true && used) tier_index_.tier()->touch(*ref, *used, 1);
     if (retain)
       tier_index_.tier()->classify(*ref,
                                    *retain ? EvictionClass::kRetain : EvictionClass::kEvictFirst);

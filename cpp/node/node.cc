@@ -6,6 +6,7 @@
 #include <random>
 #include <utility>
 
+#include "values/fork_aware.h"
 #include "values/notices.h"
 #include "values/system.h"
 
@@ -54,12 +55,7 @@ std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
                        options.numa, options.host_root, kept_data.fd()},
                       error);
   if (segment == nullptr) return nullptr;
-  // A forked child must not run the node's destructor, which would try to join the parent's
-  // threads.
-  return {new Node(std::move(segment), std::move(tier), options, std::move(kept)),
-          [owner = getpid()](Node* node) {
-            if (getpid() == owner) delete node;
-          }};
+  return {new Node(std::move(segment), std::move(tier), options, std::move(kept)), ForkAware{}};
 }
 
 Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const NodeOptions& options,

@@ -17,6 +17,11 @@ constexpr Nanos kLateReadsWait = 2'000 * kMillisecond;
 void Node::restore_kept() {
   if (!warm_restart_.pending()) return;
   warm_restart_.restore_namespaces();
+  // A process that ran on these disks without the pool has applied removals that the pool has missed.
+  if (ssd_tier() != nullptr && ssd_tier()->previous_start() > warm_restart_.kept_at()) {
+    add_notice("warning", "the node has run without its kept pool, so the pool's " +
+                              std::to_string(warm_restart_.drop()) + " blocks are dropped");
+  }
   if (!blocks_.clock.timed()) serve_kept_blocks();
   if (warm_restart_.held_bytes() > 0)
     warm_restart_thread_ = std::thread([this] { free_holds_in_background(); });

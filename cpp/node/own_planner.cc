@@ -34,7 +34,6 @@ void OwnPlanner::before_put(Nanos now) {
 void OwnPlanner::step(Nanos now) {
   const std::lock_guard lock(mutex_);
   now_ = std::max(now_, now);
-  place_ = 0;
   try {
     if (plan_ == nullptr) plan_ = std::make_unique<Plan>(*this, random_id().high);
     spaces_ = blocks_.hints.spaces();
@@ -68,7 +67,7 @@ void OwnPlanner::take_changes() {
     for (const BlockEvent& event : changes.events) {
       const auto retain = plan_->moved(event.key, event.tier != TierKind::kNone);
       if (retain && event.tier == TierKind::kMemory)
-        blocks_.hints.classify(event.key, retain, spaces_, now_, place_++);
+        blocks_.hints.classify(event.key, retain, spaces_, now_, std::nullopt);
     }
   }
 }
@@ -82,16 +81,19 @@ Plan::Room OwnPlanner::room() const {
 
 bool OwnPlanner::holds(const BlockKey& key) {
   for (size_t rank = 0; rank < num_shards(key); ++rank) {
-    if (!blocks_.hints.classify(shard_of(key, rank), std::nullopt, spaces_, now_, 0)) return false;
+    if (!blocks_.hints.classify(shard_of(key, rank), std::nullopt, spaces_, now_, std::nullopt))
+      return false;
   }
   return true;
 }
 
 std::vector<bool> OwnPlanner::classify(std::span<const BlockKey> keys, bool retain) {
   std::vector<bool> held(keys.size(), true);
+  const uint64_t batch = retain ? blocks_.clock.next(now_) : 0;
   for (size_t i = 0; i < keys.size(); ++i) {
     for (size_t rank = 0; rank < num_shards(keys[i]); ++rank) {
-      if (!blocks_.hints.classify(shard_of(keys[i], rank), retain, spaces_, now_, place_++))
+      if (!blocks_.hints.classify(shard_of(keys[i], rank), retain, spaces_, now_,
+                                  EvictionHints::stamp_in(batch, i)))
         held[i] = false;
     }
   }

@@ -42,7 +42,6 @@ class OwnPlanner final : public Plan::Store {
   std::unique_ptr<Plan> plan_;
   EvictionHints::Spaces spaces_;
   Nanos now_ = 0, scrubbed_at_ = 0;
-  size_t place_ = 0;
 };
 
 }  // namespace kvstore

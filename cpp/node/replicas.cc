@@ -18,7 +18,7 @@ Replicas::Replicas(const Stripes& stripes, NamespaceRegistry& namespaces, const 
 
 void Replicas::refresh(std::span<const wire::UsedBlock> used, Nanos now) {
   if (used.empty()) return;
-  for (const Namespace* const space : namespaces_.all()) {
+  for (const Namespace* const space : namespaces_.in_use()) {
     if (space->blocks.load() == 0 && space->ssd_bytes.load() == 0) continue;
     for (const auto& [block, depth, was_put] : used) {
       const BlockName name = stripes_.name(block.key, *space);
@@ -29,14 +29,10 @@ void Replicas::refresh(std::span<const wire::UsedBlock> used, Nanos now) {
 }
 
 void Replicas::remove_moved(std::span<const BlockKey> keys) {
-  for (const Namespace* const space : namespaces_.all()) {
+  for (const Namespace* const space : namespaces_.in_use()) {
     if (space->blocks.load() == 0 && space->ssd_bytes.load() == 0) continue;
     for (const BlockKey& key : keys) {
-      const auto is_kept = [&] {
-        const auto [stripe, id] = stripes_.find(stripes_.name(key, *space));
-        return id != kNotHere && stripe->entry(id).has(Entry::kKept);
-      };
-      if (table_.holds(key, *space) && !is_kept()) table_.remove(key, *space);
+      if (table_.holds(key, *space) && !table_.is_kept(key, *space)) table_.remove(key, *space);
     }
   }
 }
@@ -48,7 +44,9 @@ std::vector<wire::ReplicaCandidate> Replicas::candidates(Scope scope, Nanos now)
   const auto add = [&](const BlockTable::Scanned& one) {
     const Stamp stamp = one.pinned ? kNoStamp : one.stamp;
     if (scope != Scope::kReplicated || one.replicas > 1)
-      all.push_back({stamp, {one.key, one.length, clock_.age_of(stamp, now), one.replicas}});
+      all.push_back({stamp,
+                     {one.key, one.length, clock_.age_of(stamp, now), one.replicas,
+                      one.kept && !doubts_pins.load()}});
   };
   if (scope == Scope::kReplicated && !table_.wants_replicas()) return {};
   for (uint32_t number = 0; number < kStripes; ++number)
@@ -69,7 +67,7 @@ void Replicas::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent
     about.age = kept ? 0 : clock_.age_of(record.used, now);
     about.depth = static_cast<uint16_t>(record.used == 0 ? 0 : ~record.used);
     about.replicas = record.replicas;
-    about.kept = kept;
+    about.kept = kept && !doubts_pins.load();
     about.label = label_of(space);
     const uint64_t fingerprint = BlockName{key, space, hash}.fingerprint();
     if (const uint64_t batch = tombstones_[stripe].put_again(fingerprint, BatchClock::at(now)))
@@ -88,7 +86,7 @@ void Replicas::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent
     return false;  // Keep searching, because another namespace may have the same key.
   });
   if (lent->size() > before || tier_index_.tier() == nullptr) return;
-  for (const Namespace* const space : namespaces_.all()) {
+  for (const Namespace* const space : namespaces_.in_use()) {
     const auto ref = tier_index_.find(stripe, {key, *space, hash});
     if (const auto block = ref ? tier_index_.tier()->find(*ref) : std::nullopt)
       lent->push_back({describe(block->record, *space, false), kNoEntry, {}, block, space});
@@ -101,11 +99,12 @@ void Replicas::end_loan(const LentBlock& lent) {
   num_lent_.fetch_sub(1);
 }
 
-bool Replicas::holds_in_memory(const BlockKey& key) const {
+bool Replicas::holds_in_memory(const BlockKey& key, bool kept) const {
   const uint64_t hash = stripes_.hash(key);
   const LockedStripe stripe = stripes_.lock(hash);
-  return stripe->find_if(hash, [&](uint32_t id) { return stripe->entry(id).key == key; }) !=
-         kNotHere;
+  return stripe->find_if(hash, [&](uint32_t id) {
+    return stripe->entry(id).key == key && (!kept || stripe->entry(id).has(Entry::kKept));
+  }) != kNotHere;
 }
 
 bool Replicas::refuses(const BlockKey& key, Nanos now) const {
@@ -140,13 +139,19 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, N
   // `put_at` proves that a block was stored again after its removal. It is based on the time when
   // we asked for the copy, so network delay cannot make the block look newer.
   const uint64_t put_at = block.put_again > 0 ? BatchClock::at(asked_at, block.put_again) : 0;
-  const Status status =
-      table_.commit({block.key, space, block.version, slot, block.length, stamp, block.parts,
-                     block.text, *part_size, std::nullopt, block.replicas, BatchClock::at(asked_at),
-                     put_at, hot, false, Exemption::kNone, copy_epoch},
-                    Origin::kCopy);
+  // If this node's own replica was unpinned recently, the source may not have heard of that yet.
+  const bool pins =
+      block.kept && !hot && !table_.is_kept(block.key, *space) &&
+      !(table_.holds(block.key, *space) &&
+        table_.unkept_since(block.key, *space, BatchClock::at(asked_at, timing.copies.copy_ttl)));
+  Committing copy{block.key,    space,        block.version,  slot,
+                  block.length, stamp,        block.parts,    block.text,
+                  *part_size,   std::nullopt, block.replicas, BatchClock::at(asked_at),
+                  put_at,       hot,          false,          Exemption::kNone,
+                  copy_epoch,   pins};
+  const Status status = table_.commit(std::move(copy), Origin::kCopy);
   num_reserved_.fetch_sub(1);
-  if (status != Status::kOk || !block.kept || hot) return status;
+  if (!pins || (status != Status::kOk && status != Status::kExists)) return status;
   table_.keep(block.key, *space, true, true);
   if (table_.unkept_since(block.key, *space, BatchClock::at(asked_at)))
     table_.keep(block.key, *space, false);

@@ -36,6 +36,9 @@ class Replicas {
   void lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent);
   void end_loan(const LentBlock& lent);
   uint64_t num_lent() const { return num_lent_.load(); }
+  // While a restarted node has yet to replay an unpin, its persistent pins may have ended. They are
+  // then neither listed nor passed on, so that no other node takes one over.
+  std::atomic<bool> doubts_pins{false};
 
   // ---- orders from the master, whose keys carry no namespace
   // Updates the access times of blocks whose replicas were accessed on other nodes.
@@ -45,8 +48,9 @@ class Replicas {
   void remove_moved(std::span<const BlockKey> keys);
 
   // ---- the destination
-  // Returns whether any namespace has a block with this key in DRAM.
-  bool holds_in_memory(const BlockKey& key) const;
+  // Returns whether any namespace has a block with this key in DRAM. If `kept` is true, the block
+  // must also have a persistent pin.
+  bool holds_in_memory(const BlockKey& key, bool kept = false) const;
   // Returns true if accepting a replica could bring back a deleted block. This is the case for a
   // while after the node's list of deleted keys overflows.
   bool refuses(const BlockKey& key, Nanos now) const;

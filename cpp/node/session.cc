@@ -5,6 +5,16 @@
 #include "values/upsert_counter.h"
 
 namespace kvstore {
+namespace {
+
+// Returns no checksums if memory has run out, so that the commit frees the block's slot.
+Checksums checksums_of(const GrantBatch::Item& item) try {
+  return item.written();
+} catch (const std::bad_alloc&) {
+  return {};
+}
+
+}  // namespace
 
 Session::~Session() { end(); }
 
@@ -14,6 +24,22 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   auto batch = std::make_shared<GrantBatch>();
   batch->id = request.attempt == Id{} ? Id{limits_.random(), limits_.random()} : request.attempt;
   if (!begin_attempt(batch->id)) return nullptr;
+  bool tries_again = false;
+  try {
+    tries_again = take_slots(request, now, batch.get());
+    finish_attempt(batch);
+  } catch (const std::bad_alloc&) {
+    const std::lock_guard lock(mutex_);
+    reserving_.erase(batch->id.high);
+    give_up(*batch);
+    throw;
+  }
+  if (tries_again) reserve_more(*batch, true, now);
+  return batch;
+}
+
+// Reserves the put's slots. Returns true if some are missing and a newer timestamp may free more.
+bool Session::take_slots(const PutRequest& request, Nanos now, GrantBatch* batch) {
   batch->version = request.version;
   batch->part_bytes = part_bytes_;
   batch->replicas = std::max<uint8_t>(1, request.replicas);
@@ -35,9 +61,9 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   }
   if (hands_over.load()) blocks_.planned.hand_over(keys, space_);
   const size_t count = request.keys.size() - request.skip;
-  add_put_items(request, registered ? registered->batch : number, batch.get());
+  add_put_items(request, registered ? registered->batch : number, batch);
   if (stuck_bytes(now) <= limits_.stuck_bytes_max) {
-    blocks_.reserve_free(request.keys.subspan(request.skip), request.lengths, space_, batch.get());
+    blocks_.reserve_free(request.keys.subspan(request.skip), request.lengths, space_, batch);
     grant_items(*batch, request.chain, false);
   }
   const bool lacks_room = batch->lacks_room(), is_stale = registered && registered->batch < number;
@@ -57,9 +83,7 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
     }
     blocks_.chains.keep(space_, std::move(*registered), now);
   }
-  finish_attempt(batch);
-  if (lacks_room && is_stale) reserve_more(*batch, true, now);
-  return batch;
+  return lacks_room && is_stale;
 }
 
 // Returns false if the put is a duplicate or was already aborted. An abort can overtake its put:
@@ -176,7 +200,7 @@ std::shared_ptr<GrantBatch> Session::close(const Id& attempt, bool* written) {
 }
 
 void Session::abort_slots(const GrantBatch& batch) {
-  for (size_t i = 0; i < batch.items.size(); ++i) {
+  for (size_t i = 0; i < batch.statuses.size(); ++i) {
     if (batch.statuses[i] == Status::kOk) blocks_.table.abort(batch.items[i].taken.slot);
   }
 }
@@ -251,7 +275,7 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
     GrantBatch::Item& item = batch->items[i];
     if (results[i] == Status::kOutOfSpace) blocks_.note_refusal(item.key, space_);
     if (results[i] != Status::kOk) continue;
-    Checksums parts = i < end ? item.written() : Checksums{};
+    Checksums parts = i < end ? checksums_of(item) : Checksums{};
     if (!parts.empty()) {
       Committing block{item.key,    &space_,      batch->version,   item.taken.slot,
                        item.length, item.stamp,   std::move(parts), std::move(item.text),
@@ -505,6 +529,14 @@ void Session::forget_pins(const BlockKey& key) {
   const std::lock_guard lock(mutex_);
   pins_.erase(key);
   timed_keys_.erase(key);
+}
+
+void Session::run_once(uint64_t number, uint64_t first_open, const std::function<void()>& work) {
+  // The lock also covers `work`, so that a repeated request is confirmed only after the first is done.
+  const std::lock_guard lock(once_mutex_);
+  first_open_ = std::max(first_open_, first_open);
+  numbers_run_.erase(numbers_run_.begin(), numbers_run_.lower_bound(first_open_));
+  if (number >= first_open_ && numbers_run_.insert(number).second) work();
 }
 
 // An outdated unpin must not release another client's pin. For example:

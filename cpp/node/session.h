@@ -16,6 +16,8 @@
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <set>
+#include <shared_mutex>
 #include <span>
 #include <string>
 #include <unordered_map>
@@ -95,6 +97,9 @@ class Session {
   // Stops a put from accepting new writes. Returns the put, or null if it is unknown. If a write is
   // still running, this sets `*written` to false, and the put will be aborted.
   std::shared_ptr<GrantBatch> close(const Id& attempt, bool* written);
+  // The server holds this lock shared while it commits a put. It takes the lock alone before it
+  // confirms an abort, so that no block of that put appears after the confirmation.
+  std::shared_mutex commit_mutex;
 
   // ---- get: lookup → read → release
   // Leases the requested blocks that are in DRAM. For a prefix lookup (`run` is true), it stops at
@@ -131,6 +136,8 @@ class Session {
   bool unpin(const BlockKey& key, bool or_kept = true, bool* was_kept = nullptr);
   // Discards this session's pins on a block that the session has just removed.
   void forget_pins(const BlockKey& key);
+  // Calls `work` unless the request with this number has been seen before (wire::Apply::number).
+  void run_once(uint64_t number, uint64_t first_open, const std::function<void()>& work);
 
   // ---- expiry and shutdown
   // Revokes the expired leases that no read is using, and returns the number of keys they covered.
@@ -180,6 +187,7 @@ class Session {
   bool touch_prefix(KeySpan prefix, size_t first_depth, uint64_t number);
   RegisteredPrefix resume_chain(const PutRequest& request, Nanos now);
   bool begin_attempt(const Id& attempt);
+  bool take_slots(const PutRequest& request, Nanos now, GrantBatch* batch);
   void add_put_items(const PutRequest& request, uint64_t used_at, GrantBatch* batch) const;
   void finish_attempt(const std::shared_ptr<GrantBatch>& batch);
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
@@ -200,6 +208,9 @@ class Session {
   const uint64_t part_bytes_;
   const PartSizeId part_size_;
   std::atomic<uint64_t> pin_owner_{random_id().low};
+  std::mutex once_mutex_;  // It guards the next two members, and is taken before mutex_.
+  std::set<uint64_t> numbers_run_;
+  uint64_t first_open_ = 0;
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
   // Unfinished puts are keyed by the high half of their attempt id.

@@ -5,8 +5,6 @@ namespace {
 
 // The tier's background thread wakes at least this often.
 constexpr Nanos kMaintenanceInterval = 1'000 * kMillisecond;
-// At shutdown, pending SSD writes get at least this long to finish.
-constexpr Nanos kFinishTimeout = 1'000 * kMillisecond;
 constexpr Nanos kPackTimeout = 2'000 * kMillisecond;
 // Quota enforcement does not evict a block for this long after an access, because a slow get may
 // still be reading the block.
@@ -14,6 +12,8 @@ constexpr Nanos kQuotaEvictionMinAge = 5'000 * kMillisecond;
 // Journal keys that start with this character record which tenant owns a namespace. The rest of the
 // key is the namespace's hash.
 constexpr char kLabelKeyPrefix = 't';
+// This journal entry holds the monotonic time at which a process last opened the disk.
+constexpr const char* kStartKey = "started";
 
 TierRef to_tier(DiskRef ref) {
   return {ref.generation, uint64_t{ref.region} << 32 | uint64_t{ref.position} << 8 | ref.disk};
@@ -43,8 +43,13 @@ DiskOptions disk_options(const NodeOptions& options) {
 }
 
 SsdTier::~SsdTier() {
-  stopping_.store(true);
+  stop_thread();
   disks_->wake();
+}
+
+void SsdTier::stop_thread() {
+  stopping_.store(true);
+  disks_->want_work();
   if (thread_.joinable()) thread_.join();
 }
 
@@ -179,8 +184,10 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
             restore_pins();
             const Stamp in_use_since =
                 make_stamp(BatchClock::at(monotonic_now(), kQuotaEvictionMinAge), 0);
-            while (const auto leaving = disks_->leaving(index.over_quota(), in_use_since))
+            while (const auto leaving = disks_->leaving(index.over_quota(), in_use_since)) {
+              if (stopping_.load()) return;
               evict(index, *leaving);
+            }
             disks_->look_after();
           } catch (const std::bad_alloc&) {
             continue;  // The next iteration retries, when memory may be available again.
@@ -209,8 +216,13 @@ std::vector<Disks::Restoring> SsdTier::begin_restore(
   auto outcomes = disks_->begin_restore(heads, opener_of_namespaces(blocks));
   if (std::ranges::any_of(outcomes, [](const auto& disk) { return !disk.journal; }))
     blocks.tier_index.note_unrestored_disk();
+  const Nanos now = monotonic_now();
+  disks_->note(kStartKey, journal_text(static_cast<uint64_t>(now)));
   for (const auto& head : heads) {
     if (!head) continue;
+    // A time that lies in the future is from an earlier boot of the host.
+    if (const auto start = static_cast<Nanos>(journal_number(*head, kStartKey)); start <= now)
+      previous_start_ = std::max(previous_start_, start);
     for (const auto& [key, value] : *head) {
       if (key[0] == kLabelKeyPrefix) labels_.emplace(key.substr(1), value);
     }
@@ -282,6 +294,8 @@ void SsdTier::restore_pins() {
 }
 
 uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
+  const std::lock_guard saving(save_mutex_);
+  if (stopping_.load()) return 0;
   // restore_pins() erases pins from the journal. Run it now, so that it cannot later erase the pins
   // that we are about to save.
   restore_pins();
@@ -316,6 +330,10 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
     while (monotonic_now() < deadline && disks_->on() && !blocks.evictor.write_back(ref))
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
   }
+  // From here on, no block is added, evicted or moved, so the journals' last transactions list what
+  // the disks hold.
+  disks_->seal();
+  stop_thread();
   uint64_t lost_pins = 0;
   blocks.stripes.for_each([&](const LockedStripe& stripe) {
     stripe->for_each_live([&](uint32_t, const Entry& entry) {
@@ -325,7 +343,7 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
       if (copy) disk_of(*copy).set_kept(to_disk(*copy), entry.has(Entry::kKept));
     });
   });
-  disks_->finish(std::max(deadline, monotonic_now() + kFinishTimeout));
+  disks_->finish(deadline);
   return lost_pins;
 }
 

@@ -29,8 +29,10 @@ class SsdTier final : public Tier {
   void end_restore(Blocks& blocks, Promoter& promoter);
   // Saves blocks from DRAM to the SSD at shutdown, and returns how many pinned blocks will be lost.
   // In a warm restart (`pool_is_kept`), DRAM survives, so only blocks with a persistent pin are
-  // saved.
+  // saved. Afterwards the tier takes no blocks, and a second call does nothing.
   uint64_t save(Blocks& blocks, bool pool_is_kept, Nanos deadline);
+  // Returns when another process last opened one of the disks, or 0. Call begin_restore() first.
+  Nanos previous_start() const { return previous_start_; }
 
   void start(TierIndex& index, Callback wake_evictor, Callback room_freed) override;
   bool admits(uint64_t fingerprint, bool reused) override;
@@ -73,11 +75,14 @@ class SsdTier final : public Tier {
   std::optional<TierBlock> block_at(TierRef ref, const Namespace* only, bool with_parts) const;
   void evict(TierIndex& index, const Regions::Leaving& leaving);
   void restore_pins();
+  void stop_thread();
 
   const std::unique_ptr<Disks> disks_;
   // `labels_` holds each namespace's tenant and model name, as read from the journals at startup.
   // end_restore() applies and clears them.
   JournalTable labels_;
+  Nanos previous_start_ = 0;
+  std::mutex save_mutex_;
   std::mutex pins_mutex_;  // Guards pins_, blocks_ and promoter_.
   // Lists the blocks that were pinned at the last shutdown and still need to be pinned again.
   std::vector<TierRef> pins_;

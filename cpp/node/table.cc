@@ -77,9 +77,9 @@ Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Comm
     drop(stripe, id, Reason::kCleared);
   }
   const auto in_tier = tier_index_.find(stripe, name);
-  // We are restoring a block after a restart, and the SSD has a block with the same key. A client
-  // may have just stored different data there, so compare the two blocks' checksums.
-  if (origin == Origin::kRestart && in_tier) {
+  // A block that is restored after a restart, or that is about to be pinned, belongs in DRAM even if
+  // the SSD has its key. A client may have stored different data there, so compare the checksums.
+  if ((origin == Origin::kRestart || block.pins) && in_tier) {
     const auto copy = tier_index_.tier()->find(*in_tier);
     if (copy && std::ranges::equal(copy->record.parts, block.parts)) block.from = in_tier;
   }
@@ -95,8 +95,16 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   const Namespace& space = name.space;
   const std::optional<TierRef>& in_tier = block.from;
   const uint32_t id = stripe->add();
-  planned_.make_room(stripe, id);
   Entry& entry = stripe->entry(id);
+  try {  // All that can fail comes before the entry can be found, so none is ever half made.
+    planned_.make_room(stripe, id);
+    order_.make_room(stripe, id, block.stamp);
+    entry.set_parts(block.parts);
+    if (!block.text.empty()) stripe->set_text(id, std::move(block.text));
+  } catch (const std::bad_alloc&) {
+    stripe->free(id);
+    throw;
+  }
   entry.set_name(block.key, space.id << kPartSizeBits | block.part_size, block.version);
   entry.slot = block.slot;
   entry.num_leases = entry.num_pins = 0;
@@ -108,13 +116,16 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   if (block.hot) entry.flags |= Entry::kHotCopy;
   if (in_tier) entry.flags |= Entry::kUnread;
   stripe->replicas[id] = block.replicas;
-  entry.set_parts(block.parts);
-  if (!block.text.empty()) stripe->set_text(id, std::move(block.text));
   const uint32_t content_id = crc32c(0, entry.parts().data(), entry.parts().size_bytes());
   entry.size_class = pool_.commit(block.slot, block.key, block.length, content_id, stripe->ref(id));
+  try {
+    order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
+  } catch (const std::bad_alloc&) {
+    stripe->free(id);
+    throw;
+  }
   stripe->insert(name.hash, id);
   log_.add(stripe, block.key, space, TierKind::kMemory);
-  order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
   planned_.exempt(stripe, id, block.exemption);
   planned_.protect(stripe, id);
   // While the block is in DRAM, its SSD copy is redundant. Tell the SSD to evict that copy first.
@@ -126,7 +137,8 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
 void BlockTable::count_arrival(const Committing& block, Origin origin) {
   const Namespace& space = *block.space;
   num_evictable_.fetch_add(1, std::memory_order_relaxed);
-  space.blocks.fetch_add(1, std::memory_order_relaxed);
+  space.blocks.fetch_add(1);
+  namespaces_.note_use(space);
   space.bytes.fetch_add(static_cast<int64_t>(block.length), std::memory_order_relaxed);
   if (origin == Origin::kPut) space.put_bytes.fetch_add(block.length, std::memory_order_relaxed);
   if (block.replicas > 1) {
@@ -339,6 +351,11 @@ bool BlockTable::unkeep(const BlockKey& key, const Namespace& space) {
   if (clock_.timed())
     tombstones_[stripes_.lock(name.hash)].add(~name.fingerprint(), clock_.current());
   return keep(key, space, false);
+}
+
+bool BlockTable::is_kept(const BlockKey& key, const Namespace& space) const {
+  const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
+  return id != kNotHere && stripe->entry(id).has(Entry::kKept);
 }
 
 bool BlockTable::unkept_since(const BlockKey& key, const Namespace& space, uint64_t batch) {

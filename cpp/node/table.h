@@ -62,6 +62,7 @@ struct Committing {
   bool reused = false;
   Exemption exemption = Exemption::kNone;
   uint64_t copy_epoch = 0;  // For a copy, this is BlockTable::copy_epoch() when it was requested.
+  bool pins = false;        // It is true for a copy that will get a persistent pin.
 };
 
 // These counters only increase, and are read without a lock.
@@ -127,6 +128,7 @@ class BlockTable {
   // Releases the block's persistent pin. A pinned replica may still be on its way from another
   // node, so the unpin is remembered and applied to that replica when it arrives.
   bool unkeep(const BlockKey& key, const Namespace& space);
+  bool is_kept(const BlockKey& key, const Namespace& space) const;
   bool unkept_since(const BlockKey& key, const Namespace& space, uint64_t batch);
   bool remove(const BlockKey& key, const Namespace& space, bool* was_kept = nullptr);
   // Removes all blocks of the namespace without changing its version, and returns their number.

@@ -68,6 +68,7 @@ void TierIndex::commit(const LockedStripe& stripe, const BlockName& name, TierRe
   const auto length = static_cast<int64_t>(record.length);
   if (!tier_->commit(ref, std::move(record))) return;
   count_tier_bytes(name.space, length);
+  namespaces_.note_use(name.space);
   try {
     const auto [at, is_new] = refs_[stripe].map.try_emplace(name.fingerprint(), ref);
     if (!is_new) count_tier_bytes(name.space, -tier_->erase(std::exchange(at->second, ref), false));
@@ -109,7 +110,7 @@ void TierIndex::erase_if_cleared(const LockedStripe& stripe, const TierBlock& bl
 
 std::set<const std::string*> TierIndex::over_quota() const {
   std::set<const std::string*> digests;
-  for (const Namespace* const space : namespaces_.all()) {
+  for (const Namespace* const space : namespaces_.in_use()) {
     const Tenant* const tenant = space->tenant.load();
     if (tenant != nullptr && tenant->ssd.share() > 1) digests.insert(&space->digest);
   }
@@ -141,6 +142,7 @@ bool TierIndex::restore(TierRef ref, const BlockRecord& record, const Namespace&
   log_.add(stripe, record.key, name.space, TierKind::kDisk);
   if (record.replicas > 1) restored_replicas_.store(true);
   count_tier_bytes(name.space, static_cast<int64_t>(record.length));
+  namespaces_.note_use(name.space);
   return true;
 }
 

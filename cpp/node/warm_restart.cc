@@ -36,6 +36,7 @@ void WarmRestart::take_slots(std::unique_ptr<Manifest> manifest) {
   const std::lock_guard lock(mutex_);
   manifest_ = std::move(manifest);
   const ManifestHead& head = manifest_->head();
+  kept_at_ = head.written;
   blocks_.clock.skip_to(head.next_batch);
   Manifest::Cursor cursor = manifest_->records();
   for (ManifestNamespace space; namespaces_.size() < head.num_namespaces && cursor.next(&space);)

@@ -33,6 +33,7 @@ class WarmRestart {
   // Call this after the SSD's journals are restored, and before any client connects.
   void restore_namespaces();
   bool pending() const { return pending_.load(); }
+  Nanos kept_at() const { return kept_at_; }  // Returns when the previous process stopped.
   // Prevents a block from being restored, because a client is removing it. Returns true if the
   // block would have been restored with a persistent pin. Call this before BlockTable::remove().
   bool note_removal(const BlockKey& key, const Namespace& space);
@@ -76,6 +77,7 @@ class WarmRestart {
   Blocks& blocks_;
   Copier& copier_;
   std::atomic<bool> pending_{false};
+  Nanos kept_at_ = 0;         // Only take_slots() sets it.
   mutable std::mutex mutex_;  // Guards the members below. Take it before any block table lock.
   std::unique_ptr<Manifest> manifest_;
   std::optional<Manifest::Cursor> next_block_;

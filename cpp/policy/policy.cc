@@ -62,12 +62,16 @@ uint32_t Policy::find_newer_neighbor(const List& list, Stamp wanted) const {
   }
 }
 
-void Policy::insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t name, bool returns) {
+void Policy::make_room(uint32_t id, Stamp stamp) {
   if (id >= nodes_.size()) {
-    nodes_.resize(id + 1);
     list_numbers_.resize(id + 1);
+    nodes_.resize(id + 1);
   }
   if (depth_of(stamp) >= kAnchoredDepthMin) anchors_.resize(kAnchors);
+}
+
+void Policy::insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t name, bool returns) {
+  make_room(id, stamp);
   const bool two = rule_.kind == PolicyKind::kTwoQueues;
   // If a block is stored again soon after its eviction, the 2q policy treats it as reused.
   list_numbers_[id] = two && (take_ghost(name) || returns) ? 1 : 0;

@@ -85,6 +85,8 @@ class Policy {
   explicit Policy(PolicyRule& rule)
       : rule_(rule), num_lists_(rule.num_lists()), lists_((kNumClasses + 1) * num_lists_) {}
 
+  // Allocates what insert() needs for this block, so that insert() cannot fail.
+  void make_room(uint32_t id, Stamp stamp);
   // Adds a block. `name` is the hash of its key. The flag `returns` means that the block is coming
   // back into the cache, for example from SSD.
   void insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t name, bool returns);

@@ -269,7 +269,7 @@ Store::Store(std::unique_ptr<TransportChoice> choice)
         if (getpid() == owner) without_gil_if(PyGILState_Check() != 0, [&] { delete ended; });
       }) {
   try {
-    transfers_ = std::shared_ptr<Transfers>(new Transfers(), ForkAware{pid_});
+    transfers_ = make_fork_aware<Transfers>();
   } catch (const std::system_error& error) {
     errno = error.code().value();
     PyErr_SetFromErrno(PyExc_OSError);
@@ -284,9 +284,11 @@ Store::~Store() {
 
 void Store::close() {
   check_fork(pid_);
-  if (closed_.exchange(true)) return;
-  transfers_->cancel_all();
-  choice_->current().wake();  // Wake blocked calls so that they notice the store is closing.
+  if (!closed_.exchange(true)) {
+    transfers_->cancel_all();
+    choice_->current().wake();  // Wake blocked calls so that they notice the store is closing.
+  }
+  // A repeated call finishes a close that Ctrl-C has interrupted.
   if (!inside_call()) finish_close();
 }
 

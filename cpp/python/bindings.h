@@ -19,6 +19,7 @@
 #include "client/transport_choice.h"
 #include "node/transport_local.h"
 #include "python/bindings_memory.h"
+#include "values/fork_aware.h"
 #include "wire/sockets.h"
 
 namespace kvstore {
@@ -108,16 +109,6 @@ std::invoke_result_t<Work> without_gil_if(bool condition, Work&& work) {
   without_gil_if(true, [&] { result.emplace(work()); });
   return *std::move(result);
 }
-
-// ForkAware is a deleter that deliberately leaks the object in a forked child. Destroying it could
-// hang, because the child lacks the object's threads and may have inherited locked mutexes.
-struct ForkAware {
-  pid_t owner;
-  template <class T>
-  void operator()(T* object) const {
-    if (getpid() == owner) delete object;
-  }
-};
 
 // Calls done(until) without the GIL until it returns true or the deadline passes, and returns its
 // last result. Signals are checked between the calls, so Ctrl-C ends the wait.

@@ -292,7 +292,7 @@ struct TensorNames {
              is_conj = intern("is_conj"), is_neg = intern("is_neg"),
              requires_grad = intern("requires_grad"), dtype = intern("dtype"),
              data_ptr = intern("data_ptr"), shape = intern("shape"), stride = intern("stride"),
-             element_size = intern("element_size");
+             element_size = intern("element_size"), untyped_storage = intern("untyped_storage");
   py::object strided;  // The torch.strided object is cached here on first use.
 };
 
@@ -350,10 +350,11 @@ ArrayReader::~ArrayReader() = default;
 void ArrayReader::read_torch(py::handle object, const Place& place, ArrayView* view) {
   if (!tensor_names_) tensor_names_ = std::make_unique<TensorNames>();
   std::string why;
-  py::object dtype;
+  py::object dtype, storage;
   try {
     why = read_tensor(object, *tensor_names_, writable_, view);
     dtype = object.attr(tensor_names_->dtype);
+    if (why.empty()) storage = call(object, tensor_names_->untyped_storage);
   } catch (const py::error_already_set& error) {
     why = refusal_of(error);
   }
@@ -363,6 +364,8 @@ void ArrayReader::read_torch(py::handle object, const Place& place, ArrayView* v
     check_dtype(name.substr(name.find('.') + 1), place);
     last_dtype_ = dtype;
   }
+  // The storage owns the memory. A tensor can let go of it, for example by `tensor.data = other`.
+  exports_->hold(std::move(storage));
   exports_->hold(py::reinterpret_borrow<py::object>(object));
 }
 

@@ -53,7 +53,7 @@ struct Place {
 // An object must not be resized while C++ uses its memory:
 //   - A bytearray or similar object is protected by a Py_buffer.
 //   - A NumPy array is protected by a plain reference, which is cheaper.
-//   - A torch tensor is not protected against resize_().
+//   - A torch tensor's storage is held, but nothing can protect it against resize_().
 class Exports {
  public:
   Exports() = default;

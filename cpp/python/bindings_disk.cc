@@ -106,6 +106,8 @@ void bind_disk(py::module_& m, NodeClass& node) {
            [](Node& self, size_t disk, uint64_t number) {
              without_gil_if(true, [&] { ssd_of(self).disk(disk).journaled(number); });
            })
+      .def("ssd_journal_failed",
+           [](Node& self, size_t disk) { ssd_of(self).disk(disk).journal_failed(); })
       .def("ssd_folders", &folders)
       .def("dead_disks", &Node::dead_disks)
       .def("ssd_missing", [](Node& self) { return ssd_of(self).missing(); })

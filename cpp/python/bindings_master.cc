@@ -93,6 +93,7 @@ py::dict member_to_python(const MemberStatus& member) {
   fields["release"] = shown(member.release);
   fields["wire"] = node.version;
   fields["disks_full"] = member.disks_full;
+  fields["has_copy_work"] = member.has_copy_work;
   fields["keeps"] = node.keeps;
   fields["may_be_down"] = member.can_be_owed || !node.keeps;
   fields["revocations_seen"] = member.revocations_seen;
@@ -161,6 +162,13 @@ void bind_members(MasterClass& master) {
 
 void bind_membership(MasterClass& master) {
   master.def("await_membership", [](Master& self) { self.registry.await_store(); })
+      .def("unheard_expired",
+           [](Master& self, bool empties) {
+             std::vector<std::string> addresses = self.registry.unheard_expired(empties);
+             for (std::string& address : addresses) address = shown(std::move(address));
+             return addresses;
+           })
+      .def("masters_heard_at", [](Master& self) { return self.other_masters.heard_at(); })
       .def("membership_fd", [](Master& self) { return self.registry.event_fd(); })
       .def("take_membership_writes",
            [](Master& self) {

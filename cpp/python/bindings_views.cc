@@ -107,7 +107,7 @@ class Leases {
   }
   ~Leases() {
     const Interruptible no(false);
-    if (getpid() == store_->pid()) release();
+    release();
   }
   Leases(const Leases&) = delete;
   Leases& operator=(const Leases&) = delete;
@@ -186,7 +186,7 @@ class Leases {
       // released.
       open_batch();
       if (hold_ == nullptr)
-        hold_ = std::make_shared<ViewHold>(
+        hold_ = make_fork_aware<ViewHold>(
             ViewHold{{call.choice(), &lease_transport_}, batch, store_->pid()});
     }
     py::list blocks;
@@ -271,7 +271,7 @@ class Grants {
       : store_(std::move(store)), transport_(transport), batch_(std::move(batch)) {}
   ~Grants() {
     // Abort an unfinished put to free its memory, unless closing the store has already freed it.
-    if (getpid() == store_->pid() && !ended_ && !store_->closed()) end(0, false);
+    if (!ended_ && !store_->closed()) end(0, false);
   }
   Grants(const Grants&) = delete;
   Grants& operator=(const Grants&) = delete;
@@ -361,8 +361,8 @@ std::shared_ptr<Leases> lookup(const std::shared_ptr<Store>& store, const py::bu
   const std::vector<BlockKey> wanted = to_keys(keys);
   auto [transport, batch] =
       open_batch(*store, call, [&](Transport& to) { return to.lookup(wanted, skip, run); });
-  return std::make_shared<Leases>(store, std::move(transport), std::move(batch),
-                                  KeySpan(wanted).subspan(std::min(skip, wanted.size())));
+  return make_fork_aware<Leases>(store, std::move(transport), std::move(batch),
+                                 KeySpan(wanted).subspan(std::min(skip, wanted.size())));
 }
 
 std::shared_ptr<Leases> redeem(const std::shared_ptr<Store>& store, const std::string& ticket) {
@@ -373,7 +373,7 @@ std::shared_ptr<Leases> redeem(const std::shared_ptr<Store>& store, const std::s
   auto [transport, batch] =
       open_batch(*store, call, [&](Transport& to) { return to.redeem(name); });
   return batch == nullptr ? nullptr
-                          : std::make_shared<Leases>(store, std::move(transport), std::move(batch));
+                          : make_fork_aware<Leases>(store, std::move(transport), std::move(batch));
 }
 
 std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::buffer& keys,
@@ -389,7 +389,7 @@ std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::b
   Transport& transport = *opened.first;
   // Create `grants` before waiting for free space. If the wait is interrupted, the destructor of
   // `grants` aborts the put.
-  auto grants = std::make_shared<Grants>(store, transport, opened.second);
+  auto grants = make_fork_aware<Grants>(store, transport, opened.second);
   without_gil_if(store->should_release_gil(0),
                  [&] { transport.reserve_more(*opened.second, chain, limits); });
   call.check_interrupt();

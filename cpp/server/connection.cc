@@ -528,6 +528,7 @@ void Connection::send(Reply reply) {
   reply.append_fields(version_);
   if (reply.body.size() > wire::kBodyBytesMax) {
     if (reply.sent) reply.sent();
+    if (reply.unheard) reply.unheard();
     reply = refuse(wire::Why::kTooMany, "an answer beyond 64 MiB; ask for fewer blocks at once");
   }
   keep_reply(reply);

@@ -324,6 +324,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
                             : arrival.version < 5 ? KeyOperation::kUnkeep
                                                   : KeyOperation::kPrefetchLater;
   if (message.operation > static_cast<uint8_t>(last)) return refused("unknown operation in Apply");
+  if (message.number != 0 && message.operation != static_cast<uint8_t>(KeyOperation::kUnpinOwn))
+    return refused("only an unpin may be numbered");
   if (message.hands_over) context.store->begin_handovers();
   Blocks& blocks = context.store->node().blocks();
   for (const BlockKey& key : message.replicas > 1 ? KeySpan(message.keys) : KeySpan())
@@ -352,8 +354,13 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
     try {
       if (pins_in_quota)
         node.report_rounds().exchange_usage(monotonic_now() + timing.server.pin_report);
-      applied.count = static_cast<uint32_t>(context.store->apply(
-          operation, message.keys, message.wait_ns, results, {message.ttl_ns, message.soft}));
+      const auto run = [&] {
+        applied.count = static_cast<uint32_t>(context.store->apply(
+            operation, message.keys, message.wait_ns, results, {message.ttl_ns, message.soft}));
+      };
+      message.number == 0
+          ? run()
+          : context.store->session().run_once(message.number, message.first_open, run);
       if (pins_in_quota)
         node.report_rounds().exchange_usage(monotonic_now() + timing.server.pin_report);
     } catch (const NotJournaled&) {

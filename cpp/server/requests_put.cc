@@ -251,9 +251,8 @@ Outcome put_done(const RequestContext& context, GrantBatch& grants, size_t end, 
   return reply_once_indexed(context, std::move(message));
 }
 
-}  // namespace
-
-Outcome serve_commit(const RequestContext& context, const wire::Commit& message) {
+Outcome commit_attempt(const RequestContext& context, const wire::Commit& message) {
+  const std::shared_lock committing(context.store->session().commit_mutex);
   wire::PutDone unknown;
   unknown.known = false;
   bool written = false;
@@ -263,6 +262,15 @@ Outcome serve_commit(const RequestContext& context, const wire::Commit& message)
   if (written)
     damaged = verify_client_checksums(*grants, message.end, context.maps_memory, message.parts);
   return put_done(context, *grants, message.end, message.otherwise, damaged);
+}
+
+}  // namespace
+
+Outcome serve_commit(const RequestContext& context, const wire::Commit& message) {
+  Outcome outcome = commit_attempt(context, message);
+  // This is an abort, and another thread may still be committing the same put.
+  if (message.end == 0) const std::lock_guard commits_ended(context.store->session().commit_mutex);
+  return outcome;
 }
 
 // Handles a small put that arrives in a single message. If the node is full, the put fails without
@@ -276,8 +284,8 @@ Outcome serve_put(const RequestContext& context, wire::Put message, const Arriva
       total != payload_bytes || payload_bytes > wire::kInlineBytesMax ||
       message.parts.size() != message.lengths.size())
     return refused("malformed Put");
-  message.attempt = {};  // Clear the put's id, because no later request will refer to this put.
   const auto grants = store.reserve(put_request(message, store), {});
+  if (grants == nullptr) return refused("the put's attempt id is in use or was aborted");
   if (!store.session().begin_write(*grants)) return refused("the put's session has ended");
   Outcome outcome;
   Sink& sink = outcome.sink.emplace();
@@ -290,6 +298,7 @@ Outcome serve_put(const RequestContext& context, wire::Put message, const Arriva
   }
   sink.full = [context, grants, parts = std::move(message.parts)] {
     LocalTransport& own = *context.store;
+    const std::shared_lock committing(own.session().commit_mutex);
     own.end_write(*grants);
     const auto damaged = verify_client_checksums(*grants, grants->items.size(), false, parts);
     return put_done(context, *grants, grants->items.size(), Status::kOk, damaged);

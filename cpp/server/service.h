@@ -22,12 +22,13 @@ struct Reply {
   // receive them.
   std::vector<uint8_t> wire2;
   std::vector<uint8_t> wire3;
-  std::vector<uint8_t> wire4, wire5;
+  std::vector<uint8_t> wire4, wire5, wire6;
   void append_fields(uint16_t version) {
     if (version >= 2) body.insert(body.end(), wire2.begin(), wire2.end());
     if (version >= 3) body.insert(body.end(), wire3.begin(), wire3.end());
     if (version >= 4) body.insert(body.end(), wire4.begin(), wire4.end());
     if (version >= 5) body.insert(body.end(), wire5.begin(), wire5.end());
+    if (version >= 6) body.insert(body.end(), wire6.begin(), wire6.end());
   }
   std::vector<std::span<const uint8_t>> payload;
   std::function<void()> sent;  // This callback runs once the payload has been sent or abandoned.
@@ -55,6 +56,7 @@ Reply reply_with(const Message& message) {
   reply.wire3 = wire::encode_wire3(message);
   reply.wire4 = wire::encode_wire4(message);
   reply.wire5 = wire::encode_wire5(message);
+  reply.wire6 = wire::encode_wire6(message);
   return reply;
 }
 

@@ -1,15 +1,21 @@
 #include "stripes/namespaces.h"
 
+#include <bit>
 #include <utility>
 
 #include "stripes/tier.h"
+#include "values/timing.h"
 
 namespace kvstore {
 
 Namespace* NamespaceRegistry::open(const std::string& digest) {
   const std::lock_guard lock(mutex_);
-  if (const auto known = by_digest_.find(digest); known != by_digest_.end()) return known->second;
+  if (const auto known = by_digest_.find(digest); known != by_digest_.end()) {
+    list(*known->second);
+    return known->second;
+  }
   if (by_id_.size() == kNamespacesMax) return nullptr;
+  in_use_.reserve(std::bit_ceil(by_id_.size() + 1));
   Namespace* const space = by_id_.emplace_back(std::make_unique<Namespace>()).get();
   space->id = static_cast<NamespaceId>(by_id_.size() - 1);
   space->digest = digest;
@@ -17,6 +23,7 @@ Namespace* NamespaceRegistry::open(const std::string& digest) {
   by_digest_.emplace(digest, space);
   by_seed_.emplace(space->seed, space);
   num_changes_.fetch_add(1);
+  list(*space);
   return space;
 }
 
@@ -42,6 +49,28 @@ std::vector<const Namespace*> NamespaceRegistry::all() const {
   std::vector<const Namespace*> spaces(by_id_.size());
   for (const auto& space : by_id_) spaces[space->id] = space.get();
   return spaces;
+}
+
+void NamespaceRegistry::list(const Namespace& space) const {
+  space.empty_since = kNever;
+  if (!space.is_listed.exchange(true)) in_use_.push_back(&space);
+}
+
+std::vector<const Namespace*> NamespaceRegistry::in_use() const {
+  const auto has_blocks = [](const Namespace* space) {
+    return space->blocks.load() != 0 || space->ssd_bytes.load() != 0;
+  };
+  const Nanos now = monotonic_now();
+  const std::lock_guard lock(mutex_);
+  std::erase_if(in_use_, [&](const Namespace* space) {
+    space->empty_since = has_blocks(space) ? kNever : std::min(space->empty_since, now);
+    if (space->empty_since > now - timing.member.empty_namespace) return false;
+    // A block may arrive right now. Either its note_use() sees the cleared flag, or we see the block.
+    space->is_listed.store(false);
+    space->is_listed.store(has_blocks(space));
+    return !space->is_listed.load();
+  });
+  return in_use_;
 }
 
 std::vector<const Namespace*> NamespaceRegistry::all_if_changed(uint64_t* seen) const {

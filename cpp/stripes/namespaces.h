@@ -34,6 +34,10 @@ struct Namespace {
   mutable std::atomic<uint64_t> read_bytes{0}, put_bytes{0}, dram_evictions{0}, ssd_evictions{0};
   // True if a client has subscribed to changes in this namespace (node/watches.h).
   mutable std::atomic<bool> watched{false};
+  // NamespaceRegistry::in_use() returns the namespace while `is_listed` is true. The registry's mutex
+  // guards `empty_since`, which is kNever while the namespace has blocks.
+  mutable std::atomic<bool> is_listed{false};
+  mutable Nanos empty_since = kNever;
   // `tenant` is null until NamespaceRegistry::bind() sets it.
   std::atomic<Tenant*> tenant{nullptr};
   std::string model;  // `model` never changes after `tenant` has been set.
@@ -48,6 +52,15 @@ class NamespaceRegistry {
   const Namespace* with_seed(uint64_t seed) const;
   Namespace& at(NamespaceId id) const;
   std::vector<const Namespace*> all() const;  // Returns the namespaces in order of id.
+  // Returns the namespaces that have blocks, or were opened or had blocks in the last seconds.
+  // Periodic work uses this list, so that ended namespaces cost it no time.
+  std::vector<const Namespace*> in_use() const;
+  // Call this after adding to the namespace's `blocks` or `ssd_bytes`. It never throws.
+  void note_use(const Namespace& space) const {
+    if (space.is_listed.load()) return;
+    const std::lock_guard lock(mutex_);
+    list(space);
+  }
   // Returns all namespaces if any has been created or cleared since the last call. Otherwise
   // returns an empty list. Pass the same `seen` variable to every call.
   std::vector<const Namespace*> all_if_changed(uint64_t* seen) const;
@@ -64,12 +77,15 @@ class NamespaceRegistry {
   }
 
  private:
+  void list(const Namespace& space) const;  // REQUIRES: mutex_ is held.
+
   Tier* const tier_;  // `tier_` is null if the node has no SSD.
   // This array maps a PartSizeId to a size in bytes. Writers hold mutex_, but readers need no lock.
   std::array<std::atomic<uint64_t>, 1U << kPartSizeBits> part_bytes_{};
   std::atomic<uint64_t> num_changes_{0};
   mutable std::mutex mutex_;  // Guards the members below.
   std::vector<std::unique_ptr<Namespace>> by_id_;
+  mutable std::vector<const Namespace*> in_use_;  // Its capacity covers all namespaces.
   std::map<std::string, Namespace*> by_digest_;
   std::map<uint64_t, const Namespace*> by_seed_;
 };

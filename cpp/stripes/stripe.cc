@@ -1,5 +1,7 @@
 #include "stripes/stripe.h"
 
+#include <bit>
+
 namespace kvstore {
 namespace {
 
@@ -44,6 +46,7 @@ uint32_t Stripe::add() {
     const uint32_t chunk = num_ids_ / kChunk;
     if (chunk == chunks_.size()) chunks_.grow(slabs_, std::max(8U, chunk * 2), nullptr, true);
     replicas.resize(num_ids_ + kChunk);
+    vacant_.reserve(std::bit_ceil(num_ids_ + kChunk));  // So free() never has to allocate.
     chunks_.set(chunk, reinterpret_cast<Entry*>(slabs_.allocate(kChunk * sizeof(Entry))));
   }
   return num_ids_++;
@@ -80,6 +83,7 @@ void Stripe::erase(uint32_t id) {
 
 void Stripe::free(uint32_t id) {
   if (entry(id).num_parts > 1) delete[] entry(id).many_parts;
+  entry(id).num_parts = 0;
   entry(id).flags = 0;
   texts_.erase(id);
   vacant_.push_back(id);

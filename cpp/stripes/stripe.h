@@ -94,13 +94,13 @@ struct Entry {
     return {num_parts > 1 ? many_parts : &one_part, num_parts};
   }
   void set_parts(const Checksums& parts) {
-    num_parts = static_cast<uint32_t>(parts.size());
-    if (num_parts > 1) {
-      many_parts = new uint32_t[num_parts];
+    if (parts.size() > 1) {
+      many_parts = new uint32_t[parts.size()];
       std::copy(parts.begin(), parts.end(), many_parts);
     } else {
       one_part = parts.empty() ? 0 : parts[0];
     }
+    num_parts = static_cast<uint32_t>(parts.size());
   }
 
  private:

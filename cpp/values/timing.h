@@ -206,6 +206,10 @@ struct MemberTiming {
   // With adaptive eviction, the master keeps telling each node which blocks to evict. A node falls
   // back to LRU if it gets no update for this long.
   Nanos plan_ttl = 2'000 * kMillisecond;
+  // A node's periodic work skips a namespace once it has been empty for this long.
+  Nanos empty_namespace = 10'000 * kMillisecond;
+  // A disk counts as hung if it completes none of its pending requests for this long.
+  Nanos hung_disk = 5'000 * kMillisecond;
   // A recurring warning is logged at most once per this interval.
   Nanos warn_again = 60'000 * kMillisecond;
 };

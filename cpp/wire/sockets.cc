@@ -38,6 +38,7 @@ constexpr int kBacklog = 1024;
 // ---- fork --------------------------------------------------------------------------------------
 
 std::mutex open_mutex;
+uint32_t num_forks = 0;  // It is higher in a child than in its parent. open_mutex guards it.
 // Returns the set of open descriptors, which open_mutex guards. The set is never destroyed, so it
 // stays usable during exit.
 std::unordered_set<int>& open_sockets() {
@@ -48,15 +49,17 @@ std::unordered_set<int>& open_sockets() {
 void close_in_child() {
   for (const int fd : open_sockets()) close(fd);
   open_sockets().clear();
+  ++num_forks;
   open_mutex.unlock();
 }
 
-void track(int fd) {
+uint32_t track(int fd) {
   static const int registered =
       pthread_atfork([] { open_mutex.lock(); }, [] { open_mutex.unlock(); }, close_in_child);
   static_cast<void>(registered);
   const std::lock_guard lock(open_mutex);
   open_sockets().insert(fd);
+  return num_forks;
 }
 
 // ---- addresses ---------------------------------------------------------------------------------
@@ -133,13 +136,14 @@ Io check_deadline(const Deadline& wait) {
 // ---- Descriptor --------------------------------------------------------------------------------
 
 Descriptor::Descriptor(int fd) : fd_(fd) {
-  if (fd >= 0) track(fd);
+  if (fd >= 0) forks_ = track(fd);
 }
 
 Descriptor& Descriptor::operator=(Descriptor&& other) noexcept {
   if (this != &other) {
     reset();
     fd_ = other.fd_;
+    forks_ = other.forks_;
     other.fd_ = -1;
   }
   return *this;
@@ -150,7 +154,7 @@ void Descriptor::reset() {
   const std::lock_guard lock(open_mutex);
   // Skip the close if the fork handler has already closed this descriptor, because its number may
   // now belong to another file.
-  if (open_sockets().erase(fd_) > 0) close(fd_);
+  if (forks_ == num_forks && open_sockets().erase(fd_) > 0) close(fd_);
   fd_ = -1;
 }
 

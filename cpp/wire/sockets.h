@@ -29,7 +29,7 @@ class Descriptor {
   Descriptor() = default;
   explicit Descriptor(int fd);
   ~Descriptor() { reset(); }
-  Descriptor(Descriptor&& other) noexcept : fd_(other.fd_) { other.fd_ = -1; }
+  Descriptor(Descriptor&& other) noexcept : fd_(other.fd_), forks_(other.forks_) { other.fd_ = -1; }
   Descriptor& operator=(Descriptor&& other) noexcept;
   Descriptor(const Descriptor&) = delete;
   Descriptor& operator=(const Descriptor&) = delete;
@@ -39,6 +39,7 @@ class Descriptor {
 
  private:
   int fd_ = -1;
+  uint32_t forks_ = 0;  // It identifies the process that opened the descriptor.
 };
 
 // Event is an eventfd that wakes a polling thread: signal() makes it readable, and quiet() resets

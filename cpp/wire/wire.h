@@ -24,7 +24,7 @@ namespace kvstore::wire {
 
 inline constexpr uint32_t kMagic = 0x3153'564B;  // The bytes spell "KVS1".
 inline constexpr uint16_t kVersionMin = 1;
-inline constexpr uint16_t kVersionMax = 5;
+inline constexpr uint16_t kVersionMax = 6;
 // Message bodies are limited to this size until both sides are authenticated.
 inline constexpr uint32_t kHelloBytesMax = 64 << 10;
 inline constexpr uint32_t kBodyBytesMax = 64 << 20;

@@ -391,6 +391,7 @@ struct Report {
     copies.fields5(c);
     for (MasterMatches& of_master : matches) of_master.fields5(c);
   }
+  void fields6(auto& c) { copies.fields6(c); }
 };
 struct Reported {
   static constexpr Type kType = Type::kReported;
@@ -448,6 +449,10 @@ struct Reported {
   void fields5(auto& c) {
     c(membership_id)(stale_mark);
     matches.fields5(c);
+  }
+  void fields6(auto& c) {
+    for (Order& order : copies.orders) c(order.pins);
+    for (EvictionHint& hint : evictions.hints) c(hint.occasion, EvictionHint::kOccasions);
   }
 };
 

@@ -201,6 +201,11 @@ void code_wire5(Message& message, Coder<Side>& coder) {
   if constexpr (requires { message.fields5(coder); }) message.fields5(coder);
 }
 
+template <class Message, class Side>
+void code_wire6(Message& message, Coder<Side>& coder) {
+  if constexpr (requires { message.fields6(coder); }) message.fields6(coder);
+}
+
 template <class Message>
 std::vector<uint8_t> encode(const Message& message, uint16_t version = 1) {
   Writer writer;
@@ -212,6 +217,7 @@ std::vector<uint8_t> encode(const Message& message, uint16_t version = 1) {
   if (version >= 3) code_wire3(fields, coder);
   if (version >= 4) code_wire4(fields, coder);
   if (version >= 5) code_wire5(fields, coder);
+  if (version >= 6) code_wire6(fields, coder);
   return writer.take();
 }
 
@@ -248,6 +254,14 @@ std::vector<uint8_t> encode_wire5(const Message& message) {
   return writer.take();
 }
 
+template <class Message>
+std::vector<uint8_t> encode_wire6(const Message& message) {
+  Writer writer;
+  Coder<Writer> coder(writer);
+  code_wire6(const_cast<Message&>(message), coder);
+  return writer.take();
+}
+
 // Decodes one message. Returns nullopt if the input is invalid, truncated or has trailing bytes.
 template <class Message>
 std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version) {
@@ -259,6 +273,7 @@ std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version) 
   if (version >= 3) code_wire3(message, coder);
   if (version >= 4) code_wire4(message, coder);
   if (version >= 5) code_wire5(message, coder);
+  if (version >= 6) code_wire6(message, coder);
   if (!reader.finished()) return std::nullopt;
   return message;
 }

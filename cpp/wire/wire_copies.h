@@ -66,6 +66,7 @@ struct ReplicaCandidate {
   Nanos age = 0;         // The age is the time since the block's last access.
   uint8_t replicas = 1;  // The block should have this many replicas.
   void fields(auto& c) { c(key)(bytes)(age)(replicas); }
+  bool kept = false;  // It is true if this replica has a persistent pin. Only a scan sends it.
 };
 // A UsedBlock tells the master that a client has accessed a replicated block (since wire version
 // 4).
@@ -124,6 +125,9 @@ struct CopyDelta {
   // `losses` counts how often this process has lost many blocks at once (ChangeLog::note_loss()).
   uint64_t losses = 0;
   void fields5(auto& c) { c(losses); }
+  void fields6(auto& c) {
+    for (ReplicaCandidate& candidate : candidates) c(candidate.kept);
+  }
 };
 
 struct Order {
@@ -137,6 +141,9 @@ struct Order {
   // `paths` lists the source node's addresses, if it has several. The list is serialized by
   // Reported::fields3().
   std::vector<std::string> paths{};
+  // If true, the blocks have a persistent pin at the source. The destination then also asks for
+  // those that it holds without one. The flag is serialized by Reported::fields6().
+  bool pins = false;
   void fields(auto& c) {
     c(id)(reason, kCopyReasons)(source, 1024)(route, kRoutes)(epoch).list(keys);
   }

@@ -38,6 +38,15 @@ struct EvictionHint {
   // later hint overrides this one.
   bool retain = false;
   void fields(auto& c) { c(key)(retain); }
+  // The occasion tells the node how recently the block was used. It is serialized by
+  // Reported::fields6().
+  enum class Occasion : uint8_t {
+    kSamePrompt,  // The block follows the previous hint's block in a prompt.
+    kNewPrompt,   // The block begins a prompt, which was used later than those of earlier hints.
+    kArrival,     // The block has arrived at this node, which is no use of it.
+  };
+  static constexpr uint8_t kOccasions = 3;
+  Occasion occasion = Occasion::kSamePrompt;
 };
 
 struct EvictionPlan {

@@ -488,6 +488,10 @@ struct Apply {
   // replace its time-limited pins.
   uint64_t owner = 0;
   void fields5(auto& c) { c(ttl_ns)(soft)(owner); }
+  // A session applies a request with a nonzero `number` at most once, so the client can repeat it.
+  // The client no longer waits for any number below `first_open`, and the node ignores those.
+  uint64_t number = 0, first_open = 0;
+  void fields6(auto& c) { c(number)(first_open); }
 };
 struct Applied {
   static constexpr Type kType = Type::kApplied;

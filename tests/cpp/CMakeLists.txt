@@ -44,6 +44,7 @@ endif()
 add_executable(kvstore_tests ${tests} main.cc fuzz_wire.cc)
 target_compile_options(kvstore_tests PRIVATE -Og)  # Optimising the tests takes longer than it saves.
 set_target_properties(kvstore_tests PROPERTIES EXPORT_COMPILE_COMMANDS ON)
+target_link_options(kvstore_tests PRIVATE -Wl,--wrap=_Znwm,--wrap=_Znam)  # for test_allocation.cc
 kvstore_link_core(kvstore_tests fake_cuda)
 if(KVSTORE_WHOLE)
   target_precompile_headers(kvstore_tests PRIVATE precompiled.h)

@@ -16,6 +16,7 @@
 #include "node/session.h"
 #include "payload.h"
 #include "values/crc32c.h"
+#include "values/timing.h"
 
 namespace kvstore {
 
@@ -26,6 +27,19 @@ inline std::unique_ptr<Segment> make_segment(uint32_t frames) {
   REQUIRE_MESSAGE(segment != nullptr, error);
   return segment;
 }
+
+// Timed changes one of the timings while it lives. Create it before any thread that reads the timing.
+class Timed {
+ public:
+  Timed(Nanos* wait, Nanos value) : wait_(wait), usual_(std::exchange(*wait, value)) {}
+  ~Timed() { *wait_ = usual_; }
+  Timed(const Timed&) = delete;
+  Timed& operator=(const Timed&) = delete;
+
+ private:
+  Nanos* const wait_;
+  const Nanos usual_;
+};
 
 struct CoreOptions {
   uint64_t seed = 0;  // This value seeds the hash of the keys.

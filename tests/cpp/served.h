@@ -66,7 +66,7 @@ struct Served {
     options.part_bytes = kPart;
     options.path = way;
     options.wait = waits;
-    options.timeout = 10'000 * kMillisecond;
+    options.timeout = options.locate = 10'000 * kMillisecond;
     Failure failure;
     const std::shared_ptr client = kvstore::connect(options, 2, &failure);
     if (client == nullptr) error = failure.text();

@@ -88,6 +88,25 @@ TEST_CASE("of several holders only one orders a copy") {
   CHECK(cluster.num_ordered == 50);
 }
 
+TEST_CASE("orders for a kept block do not multiply while they fail, and bring its pin in the end") {
+  SmallCluster cluster(3);
+  for (const size_t other : {1, 2})
+    cluster.network.cut[{cluster.nodes[0].host, cluster.nodes[other].host}] =
+        cluster.now() + 300 * kSecond;
+  cluster.put(0, 0, 3);
+  const auto space_at = [&](size_t at) -> const Namespace& {
+    return *cluster.node(at).blocks().namespaces.open(std::string(kKeyBytes, 'n'));
+  };
+  REQUIRE(cluster.node(0).blocks().table.keep(key_of(0), space_at(0), true));
+  cluster.start(cluster.masters[0]);  // A new master scans every node.
+  cluster.run(290 * kSecond);
+  CHECK(cluster.replicas(0) == 1);
+  CHECK(cluster.num_ordered < 60);
+  cluster.run(100 * kSecond);
+  for (const size_t at : {1, 2})
+    CHECK(cluster.node(at).blocks().table.is_kept(key_of(0), space_at(at)));
+}
+
 TEST_CASE("a repair goes on while nodes come and go without a pause") {
   SmallCluster cluster(3);
   cluster.put_pairs(5);

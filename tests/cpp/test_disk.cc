@@ -62,6 +62,16 @@ struct Tiers {
     return blocks.tier_index.find_demoted(blocks.stripes.name(key, store->session().space()))
         .has_value();
   }
+  // Copies every block to the SSD. Unlike after save(), the tier goes on working.
+  void write_back() {
+    std::vector<EntryRef> entries;
+    node->blocks().stripes.for_each([&](const LockedStripe& stripe) {
+      stripe->for_each_live([&](uint32_t id, const Entry&) { entries.push_back(stripe->ref(id)); });
+    });
+    for (const EntryRef entry : entries)
+      REQUIRE(wait_until([&] { return node->blocks().evictor.write_back(entry); }));
+    node->ssd()->finish(monotonic_now() + 10'000 * kMillisecond);
+  }
   void save() {
     node->ssd_tier()->save(node->blocks(), false, monotonic_now() + 10'000 * kMillisecond);
   }
@@ -302,7 +312,7 @@ TEST_CASE("a disk whose reads all fail goes off, and keeps its blocks for later"
   Tiers tiers(open_disks(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
   Disks& ssd = *tiers.node->ssd();
   for (uint32_t number = 0; number < 150; ++number) REQUIRE(tiers.put(number) == Status::kOk);
-  tiers.save();
+  tiers.write_back();
   faults->reads_fail = faults->writes_fail = true;
   CHECK(tiers.count(0, 50) == 0);
   CHECK(ssd.disk(0).words(0) ==
@@ -354,13 +364,15 @@ TEST_CASE("a disk that hangs costs a call its time, then nothing") {
 }
 
 TEST_CASE("a slot stays out of use until the disk has answered a read into it") {
+  // However slow the machine is, the unanswered read must not take the disk offline.
+  const Timed patient(&timing_for_tests.member.hung_disk, 3'600'000 * kMillisecond);
   const DiskFolder folder;
   const auto faults = std::make_shared<DiskFaults>();
   std::optional<Tiers> tiers(
       open_disks(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
   tiers->length = 512 << 10;
   for (uint32_t number = 0; number < 16; ++number) REQUIRE(tiers->put(number) == Status::kOk);
-  tiers->save();
+  tiers->write_back();
   const auto num_waiting = [&] {
     const std::lock_guard lock(faults->mutex);
     return faults->waiting.size();

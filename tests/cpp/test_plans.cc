@@ -68,6 +68,32 @@ TEST_CASE("without a recent plan a node evicts by LRU") {
   CHECK((!node.holds(0) && node.holds(31)));
 }
 
+TEST_CASE("hints leave later prompts newer, and an old block that has only arrived old") {
+  using enum wire::EvictionHint::Occasion;
+  PlannedNode node;
+  node.now += 10'000 * kMillisecond;
+  wire::EvictionPlan plan;
+  for (uint32_t block = 0; block < 31; ++block)
+    plan.hints.push_back({key_of(block), true, block % 16 == 0 ? kNewPrompt : kSamePrompt});
+  plan.hints.push_back({key_of(31), true, kArrival});
+  node.core.blocks.hints.apply(plan, node.now);
+  node.put(100);
+  CHECK_FALSE(node.holds(31));
+  node.put(101);
+  CHECK((!node.holds(15) && node.holds(14) && node.holds(30)));
+}
+
+TEST_CASE("periodic work skips a namespace while it is empty") {
+  const Timed at_once(&timing_for_tests.member.empty_namespace, 0);
+  Core core(1);
+  core.blocks.namespaces.open("ended");
+  CHECK(core.blocks.namespaces.in_use().empty());
+  REQUIRE(put_block(core, 1, kBlockBytes) == Status::kOk);
+  CHECK(core.blocks.namespaces.in_use() == std::vector<const Namespace*>{&core.space});
+  core.blocks.table.remove(key_of(1), core.space);
+  CHECK(core.blocks.namespaces.in_use().empty());
+}
+
 TEST_CASE("the master names tails first, and only while the nodes lack room") {
   Index index(0);
   const Tenancy tenancy;
@@ -87,6 +113,8 @@ TEST_CASE("the master names tails first, and only while the nodes lack room") {
   const auto wanted = planner.exchange(members, report, {}, true, kStart).hints;
   CHECK(std::ranges::count(wanted, true, &wire::EvictionHint::retain) == 96);
   CHECK(wanted.size() == 96);
+  CHECK(std::ranges::count(wanted, wire::EvictionHint::Occasion::kNewPrompt,
+                           &wire::EvictionHint::occasion) == 2);
 
   report.state.load.free_bytes = 0;
   const auto victims = planner.exchange(members, report, {}, true, kStart).hints;

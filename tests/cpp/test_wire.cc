@@ -96,6 +96,7 @@ Bytes filled(uint64_t seed, uint16_t version) {
   if constexpr (requires { message.fields3(filler); }) message.fields3(filler);
   if constexpr (requires { message.fields4(filler); }) message.fields4(filler);
   if constexpr (requires { message.fields5(filler); }) message.fields5(filler);
+  if constexpr (requires { message.fields6(filler); }) message.fields6(filler);
   return encode(message, version);
 }
 

@@ -37,7 +37,7 @@ CPP_FLOORS = [
 # The Python layers are listed from the bottom up: library modules first, then program folders.
 # The empty name stands for kvstore/__init__.py.
 PYTHON_FLOORS = [
-    ["errors", "finalize", "sizing"],
+    ["errors", "finalize", "sizing", "journal_process"],
     ["text"],
     ["_core"],
     ["types", "config", "notices"],
@@ -69,7 +69,8 @@ VENDOR_HEADERS = {
     r"(sys/epoll|pthread)\.h": r"(loop|sockets|disk_file|notices|mapped_pool)\.cc",
     r"poll\.h": r"(sockets|socket_io|peers|ucx)\.cc",
     r"unistd\.h": r"(segment|transfers|node|mapping|sockets|loop|server|ucx\w*|disk_\w+)\.cc|"
-    r"(resolver|pool_pin|interleave|liveness|manifest|mapped_pool)\.cc|bindings\w*\.(h|cc)",
+    r"(resolver|pool_pin|interleave|liveness|manifest|mapped_pool)\.cc|bindings\w*\.(h|cc)|"
+    r"fork_aware\.h",
     r"sys/(file|statvfs)\.h": r"disk_file\.cc",
     r"sys/vfs\.h": r"segment\.cc",
     r"liburing\.h": r"disk_queue_uring\.cc",
@@ -87,8 +88,8 @@ VENDOR_MODULES = {
     r"(conductor|replay|integrations|qualify)\.[\w.]+|sim\.live_engine",
     "aiohttp": r"conductor\.(serve|endpoint|process|fleet|relay|prompts|dispatch)|"
     r"conductor\.(context|broadcast)",
-    "xxhash": r"keys|journal|integrations\.vllm\.worker\.lora",
-    "lmdb": r"journal",
+    "xxhash": r"keys|journal_process\.database|integrations\.vllm\.worker\.lora",
+    "lmdb": r"journal_process\.database",
     "etcd3gw": r"master\.etcd_client",
     "torch": r"integrations\.[\w.]+",
     "vllm": r"integrations\.vllm\.[\w.]+",

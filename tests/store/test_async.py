@@ -10,6 +10,7 @@ import select
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -424,7 +425,7 @@ def test_many_tasks_may_await_one_transfer() -> None:
         with stalled(store):
             transfer = store.put_async(["x"], [bytes(MIB)], timeout=60)
             tasks = [asyncio.create_task(one()) for _ in range(5)]
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(0)
             assert not any(task.done() for task in tasks)
         results = await asyncio.wait_for(asyncio.gather(*tasks), 20)
         assert results[0].ok
@@ -442,7 +443,7 @@ def test_a_cancelled_task_cancels_its_transfer() -> None:
         with stalled(store):
             transfer = store.put_async(["x"], [bytes(MIB)], timeout=60)
             task = asyncio.create_task(one())
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(0)
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
@@ -462,7 +463,7 @@ def test_closing_wakes_the_task_that_awaits() -> None:
             return await store.put_async(["x"], [bytes(MIB)], timeout=30)
 
         task = asyncio.create_task(one())
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(0)
         await asyncio.get_running_loop().run_in_executor(None, store.close)
         return await asyncio.wait_for(task, 20)
 
@@ -489,7 +490,7 @@ def test_a_loop_that_ended_early_is_forgotten() -> None:
     async def leave(store: kvstore.Store) -> None:
         transfer = store.put_async(["x"], [bytes(MIB)], timeout=60)
         left = asyncio.ensure_future(wrapped(transfer))
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(0)
         assert not left.done()
 
     async def wrapped(transfer: Any) -> None:
@@ -502,3 +503,17 @@ def test_a_loop_that_ended_early_is_forgotten() -> None:
         with stalled(store):
             asyncio.run(leave(store))
         assert asyncio.run(use(store)).ok
+
+
+def test_a_transfer_keeps_the_memory_that_its_tensor_lets_go() -> None:
+    torch = pytest.importorskip("torch")
+    with opened() as store:
+        with stalled(store):
+            tensor = torch.full((4096,), 7, dtype=torch.uint8)
+            memory = weakref.ref(tensor.untyped_storage())
+            transfer = store.put_async(["x"], [tensor], timeout=60)
+            tensor.data = torch.empty(0, dtype=torch.uint8)
+            assert memory() is not None
+        assert transfer.wait(30).ok
+        assert store.get(["x"], [back := bytearray(4096)]).ok
+        assert back == b"\7" * 4096

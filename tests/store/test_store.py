@@ -416,13 +416,14 @@ def test_memory_beside_the_payload_is_bounded() -> None:
             now = resident()
             return sum(now[name] - before[name] for name in ("RssAnon", "RssShmem"))
 
-        most = 200 * count + 0.002 * size * count
+        # This includes 8 bytes a block for the free lists, which are reserved with the tables.
+        most = 212 * count + 0.002 * size * count
         # The 16 MiB margin covers the tables' initial huge pages.
         assert growth(0, count) < most + 16 * MIB
         assert growth(count, 2 * count) < most
         assert store.usage().blocks == 2 * count
         store.clear()
-        assert growth(0, count) < 6 * MIB  # The free lists grow once, after the first clear.
+        assert growth(0, count) < 6 * MIB  # The first clear touches the free lists.
         store.clear()
         assert growth(count, 2 * count) < MIB
 
