@@ -8,30 +8,47 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import os
 import weakref
 from collections.abc import Callable
 
 
 class Finalizer:
-    """Runs a cleanup callback exactly once, like `weakref.finalize`.
+    """Runs a cleanup callback until it has succeeded once, and only in the process that created it.
 
     The callback runs when `owner` is garbage-collected or the process exits. Call the finalizer to
-    run it sooner. The callback must not hold a reference to `owner`.
+    run it sooner. If the callback raises, as on Ctrl-C, it runs again at the next of these events,
+    so it must be repeatable. It must not hold a reference to `owner`.
     """
 
     def __init__(self, owner: object, end: Callable[[], object]) -> None:
+        self._pid = os.getpid()
+        self._called = False
+        # The running call holds the only entry. Unlike a lock, the entry says who took it, so a
+        # call that is interrupted at any point knows whether to give it back.
+        self._turn: dict[None, object] = {}
         self._owner = weakref.ref(owner, lambda _: self())
         _pending[self] = end
 
     @property
     def alive(self) -> bool:
-        """Returns whether the finalizer has yet to run."""
-        return self in _pending
+        """Returns whether the cleanup has yet to begin."""
+        return not self._called
 
     def __call__(self) -> None:
-        """Runs the finalizer, unless it has already run."""
-        if (end := _pending.pop(self, None)) is not None:
-            end()
+        """Runs the callback, unless it has succeeded or is running."""
+        self._called = True
+        if os.getpid() != self._pid:  # A forked child must not end what its parent still uses.
+            _pending.pop(self, None)
+            return
+        call = object()
+        try:
+            if self._turn.setdefault(None, call) is call and self in _pending:
+                _pending[self]()
+                del _pending[self]
+        finally:
+            if self._turn.get(None) is call:
+                self._turn.clear()
 
 
 class _AfterHandlers:

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib.util
 import os
 from collections.abc import Callable
@@ -57,15 +58,27 @@ def make_node(
     given["lease_ns"] = int(options.lease_s * 1e9)
     given["timeout_ns"] = int(options.timeout_s * 1e9)
     given["ssd"] = [str(folder) for folder in options.ssd_folders]
-    node = _core.Node(claim_pool, **given)
-    if dead := ". ".join(node.dead_disks()):
-        if daemon is None:
-            raise DiskUnavailable(dead)
-        say(f"ssd: no disk works, so the node serves from DRAM until its next start: {dead}")
-    if dead or not options.ssd_folders:
-        return node, None
-    if given.get("in_cluster"):
-        node.ssd_hold_back()
+    if not options.ssd_folders:
+        return _core.Node(claim_pool, **given), None
     from kvstore.journal import Journal
+    from kvstore.journal_process.handle import JournalFailed
 
-    return node, Journal(node, say, needed=daemon is None)
+    left_out: dict[Path, str] = {}
+    while True:
+        node = _core.Node(claim_pool, **given)
+        if dead := ". ".join(node.dead_disks()):
+            if daemon is None:
+                raise DiskUnavailable(dead)
+            say(f"ssd: no disk works, so the node serves from DRAM until its next start: {dead}")
+            return node, None
+        if given.get("in_cluster"):
+            node.ssd_hold_back()
+        try:
+            return node, Journal(node, say, needed=daemon is None, left_out=left_out)
+        except JournalFailed as error:
+            left_out[error.folder] = error.with_path()
+        # A node that knows only some of a disk's blocks cannot remove the others, which would
+        # return at the next start. So we start over without that disk.
+        del node
+        gc.collect()  # The error's traceback holds the first node in a reference cycle.
+        claim_pool = None  # A kept pool can be claimed only once, so its blocks are lost.

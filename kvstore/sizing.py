@@ -12,7 +12,8 @@ from typing import Final
 
 # NODE_BYTES is a node's fixed memory overhead, for Python, connections, buffers and so on.
 NODE_BYTES: Final = 1 << 30
-DISK_BYTES: Final = 512 << 20  # DISK_BYTES is the DRAM for one disk's read and write buffers.
+# DISK_BYTES is the DRAM for one disk's read and write buffers, and its journal process (5 MiB).
+DISK_BYTES: Final = 512 << 20
 # MASTER_BYTES is a master's fixed memory overhead, for Python, gRPC, connections and messages.
 MASTER_BYTES: Final = 512 << 20
 # A node or client needs RDMA_NIC_BYTES of memory per RDMA NIC, for the queues of two UCX workers.

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import functools
 import logging
-import os
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
@@ -196,10 +195,8 @@ class Store:
         self._place = place  # `_place` is the server's address, or "local" for an in-process store.
         self._shared = SharedShard.of(spec, self._native)
         self._transfers = Transfers(self._native)
-        self._journal = None if journal is None else journal.join()
-        self._close = Finalizer(
-            self, functools.partial(_close_native, self._native, os.getpid(), journal, remote)
-        )
+        self._close = Finalizer(self, functools.partial(_close_native, native, journal, remote))
+        self._journal = None if journal is None else journal.join(native)
 
     def attach(self, spec: BlockSpec) -> Store:
         """Returns a second Store that uses the same cache for another model, adapter or tenant.
@@ -217,7 +214,8 @@ class Store:
     def close(self) -> None:
         """Stops this client's transfers, and releases its leases and reserved space.
 
-        Zero-copy views of blocks stay valid until they are dropped.
+        Zero-copy views of blocks stay valid until they are dropped. If the call is interrupted, as
+        by Ctrl-C, another call finishes it; so does the garbage collector, or the program's exit.
         """
         self._close()
         log_notices()
@@ -602,6 +600,9 @@ class Store:
 
         A client can lose a pin when its connection breaks or another client removes the block.
         Releasing a lost pin does nothing.
+
+        Releasing this client's own pins never fails, so do not repeat the call. If a node does not
+        answer, its pins count as released, and the client keeps telling it until `close`.
         """
         return self._native.unpin(self._storage_keys(keys))
 
@@ -771,14 +772,10 @@ def _check_spec(spec: BlockSpec) -> None:
         raise InvalidArgument(f"spec is {type(spec).__name__}; pass a kvstore.BlockSpec")
 
 
-def _close_native(
-    native: _core.Store, owner: int, journal: Journal | None, remote: Remote | None
-) -> None:
-    if os.getpid() == owner:  # A forked child must not close its parent's store.
-        if remote is not None:
-            remote.close()
-        try:
-            native.close()
-        finally:
-            if journal is not None:
-                journal.leave()
+def _close_native(native: _core.Store, journal: Journal | None, remote: Remote | None) -> None:
+    """Closes a store. Each step can be repeated, as `Finalizer` requires."""
+    if remote is not None:
+        remote.close()
+    native.close()
+    if journal is not None:
+        journal.leave(native)

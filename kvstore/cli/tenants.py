@@ -276,8 +276,12 @@ def clear(
             and tenant in (None, space["tenant"])
             and model in (None, space["model"])
         ]
-        unheard = [] if name else _unreported_nodes(master, secret)
-        if not spaces and not unheard:
+        unheard, emptied = ([], []) if name else _unreported_nodes(master, secret)
+        for node in emptied:
+            print(
+                f"the master does not know what the expired node {node} holds, so it begins empty"
+            )
+        if not spaces and not unheard and not emptied:
             raise InvalidArgument("no namespace matches; kvstore namespaces list shows them")
         if name and len(spaces) > 1:
             raise InvalidArgument(f"{len(spaces)} ids begin with {show(name)}; give more of it")
@@ -301,20 +305,22 @@ def clear(
             raise NodeUnavailable(
                 f"the master has not heard from {', '.join(unheard)} since its start, so "
                 "namespaces that are held only there were not cleared; run this again when that "
-                "node is back"
+                "node is back, or with the cluster's token once it has expired"
             )
 
 
-def _unreported_nodes(master: str, secret: bytes) -> list[str]:
-    """Returns the nodes that have not contacted the master since the master started.
+def _unreported_nodes(master: str, secret: bytes) -> tuple[list[str], list[str]]:
+    """Returns the nodes that have not contacted the master since the master started: those that it
+    still lists, and the expired ones, which the cluster's token tells to begin empty.
 
     Such a node could hold blocks of any namespace. Masters before release 0.5 do not support this
-    query, so the result is then empty.
+    query, so both lists are then empty.
     """
     try:
-        return list(call(master, secret, {"do": "unheard"})["nodes"])
+        answer = call(master, secret, {"do": "unheard", "empties": True}, CHANGE_S)
     except InvalidArgument:
-        return []
+        return [], []
+    return answer["nodes"], answer.get("emptied", [])
 
 
 def _is_down(node: str) -> bool:

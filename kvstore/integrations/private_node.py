@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 from functools import partial
-from typing import Final
+from typing import IO, Final
 
 from kvstore.config import StoreOptions
 from kvstore.errors import NodeUnavailable
@@ -115,9 +115,7 @@ class _Run:
             except ValueError as error:
                 said = "; ".join(self.read_log()) or error
                 raise NodeUnavailable(f"the engine's private node did not start: {said}") from None
-            self.stop = Finalizer(
-                self, partial(_stop, pid, self.output, stack.pop_all(), os.getpid())
-            )
+            self.stop = Finalizer(self, partial(_stop, pid, self._out, stack.pop_all()))
 
     def read_line(self) -> str:
         """Returns the next line of the node's output, or "" after its exit or a timeout."""
@@ -157,9 +155,11 @@ def _is_warning(line: str) -> bool:
         return bool(line.strip())
 
 
-def _stop(pid: int, output: int, files: contextlib.ExitStack, owner: int) -> None:
-    if os.getpid() != owner:  # A forked child must not stop its parent's node.
+def _stop(pid: int, out: IO[bytes], files: contextlib.ExitStack) -> None:
+    # An interrupted call has already told the node to stop, and a second signal would end its save.
+    if out.closed:
         return
+    output = out.fileno()
     # The node may exit on its own just before it is signalled.
     with files, contextlib.suppress(ProcessLookupError):
         # An exited node must not be signalled, because its pid may have been reused.

@@ -75,15 +75,11 @@ class Calls:
             return self._tenants.summary(tenant)
         if verb == "health":
             return self._health.answer()
-        # "heard" gives the time of each live node's last report, on this master's monotonic clock.
         if verb == "heard":
-            return {of.address: of.reported_s for of in members(self._master) if not of.suspect}
+            return self._heard()
         # "unheard" lists the nodes that have not reported their namespaces to this master yet.
         if verb == "unheard":
-            silent = (
-                node for node in members(self._master) if node.suspect and node.state["keeps"]
-            )
-            return {"nodes": [of.address for of in silent if of.state["eviction_age_s"] is None]}
+            return await self._unheard(empties=bool(request.get("empties")) and not tenant)
         if verb == "clear":
             name = bytes.fromhex(request["id"])
             version, behind = await self._tenants.clear(name, tenant, _core.timing_s("admin_clear"))
@@ -100,6 +96,33 @@ class Calls:
         if verb == "forget":
             return await self._forget(str(request["node"]))
         raise KeyError(verb)
+
+    def _heard(self) -> dict[str, Any]:
+        """Returns when this master has last heard each live node and each other master, on its
+        monotonic clock, and whether it is counting or copying blocks.
+        """
+        live = [node for node in members(self._master) if not node.suspect]
+        return {
+            "nodes": {node.address: node.reported_s for node in live},
+            "masters": {name: ns / 1e9 for name, ns in self._master.masters_heard_at().items()},
+            "copies": any(node.state["has_copy_work"] for node in live),
+        }
+
+    async def _unheard(self, *, empties: bool) -> dict[str, list[str]]:
+        """Returns the nodes whose namespaces this master does not know. If `empties` is true,
+        those that have expired will begin empty, whoever's blocks they hold, and are listed apart.
+        Raises StateUnavailable.
+        """
+        expired = self._master.unheard_expired(empties)
+        emptied, left = (expired, []) if empties else ([], expired)
+        if emptied:
+            await self._leadership.store_membership()
+            if self._leadership.trouble:
+                raise StateUnavailable(self._leadership.trouble)
+            self._log.write("warning", "nodes will begin empty", {"nodes": ",".join(emptied)})
+        silent = (node for node in members(self._master) if node.suspect and node.state["keeps"])
+        unheard = [node.address for node in silent if node.state["eviction_age_s"] is None]
+        return {"nodes": unheard + left, "emptied": emptied}
 
     async def _set_quota(self, tenant: str, changes: dict[str, int | None]) -> dict[str, Any]:
         quota = asdict(await self._leadership.set_quota(tenant, changes))

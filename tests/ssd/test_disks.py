@@ -10,13 +10,13 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from journals import journal_processes, limit_file_size
 from nodes import until
 from ssd_blocks import SPEC, held, names, put
 
 import kvstore
 
 TESTS = Path(__file__).parents[1]
-WRITTEN = ("blocks", "journal/data.mdb")
 opened = partial(kvstore.open, SPEC, dram="4MiB", ssd_capacity="32MiB", timeout_s=30)
 
 
@@ -105,13 +105,14 @@ def test_a_disk_whose_journal_cannot_be_opened_is_left_out(folders, caplog):
 
 @pytest.mark.parametrize("failing", [0, 1])
 def test_a_disk_fails_alone_and_brings_nothing_back(folders, failing):
-    """The test fails one disk by replacing its open files with a read-only descriptor."""
+    """The test fails one disk by making its block file read-only, and its journal unwritable."""
     with opened(ssd=folders) as store:
         unwritable = os.open(os.devnull, os.O_RDONLY)
         for link in Path("/proc/self/fd").iterdir():
-            if str(link.resolve()) in (f"{folders[failing]}/{name}" for name in WRITTEN):
+            if str(link.resolve()) == f"{folders[failing]}/blocks":
                 os.dup2(unwritable, int(link.name))
         os.close(unwritable)
+        limit_file_size(journal_processes()[folders[failing]], 0)
         put(store, names(150, 1000))
         until(lambda: store.usage().ssd_disks_off == 1, 30)
         assert store.usage().ssd_on

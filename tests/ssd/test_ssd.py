@@ -322,9 +322,11 @@ def killed_and_opened(folder: Path, seed: int) -> int:
     ) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
-        time.sleep(random.Random(seed).uniform(0.05, 1.0))
+        chooser = random.Random(seed)
+        first = [process.stdout.readline() for _ in range(chooser.randrange(50, 1500))]
+        time.sleep(chooser.uniform(0, 0.05))
         process.send_signal(signal.SIGKILL)
-        said = process.stdout.read().splitlines()
+        said = ("".join(first) + process.stdout.read()).splitlines()
     assert process.returncode == -signal.SIGKILL, "it had found a wrong byte"
     gone: set[str] = set()
     for line in said[:-1] if said and len(said[-1].split()) != 2 else said:

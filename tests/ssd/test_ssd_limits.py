@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import random
-import resource
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import lmdb
 import numpy as np
 import pytest
-from nodes import MasterProcess, NodeProcess, open_files, until
+from journals import limit_file_size, patch_journal_processes
+from nodes import MasterProcess, NodeProcess, until
 from ssd_blocks import BLOCK, MIB, SPEC, Open, block, held, names, put
 from typer.testing import CliRunner
 
 import kvstore
 from kvstore import DiskUnavailable, NodeUnavailable, _core, journal
 from kvstore.cli.main import app
+from kvstore.journal_process.handle import JournalProcess
 
 
 @pytest.fixture
@@ -271,14 +272,16 @@ def test_a_damaged_journal_brings_nothing_back(
     assert "the journal is damaged" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_journal_that_grows_and_shrinks_never_seems_cut(tmp_path: Path) -> None:
     """Journal records are added and deleted within a single transaction."""
     chooser, values = random.Random(0), [None, bytes(1500), bytes(5000)]
     for _ in range(30):
         count = chooser.randrange(1, 30)
         changes = [(b"r%02d" % chooser.randrange(20), chooser.choice(values)) for _ in range(count)]
-        with journal._open(tmp_path)[0] as table:
-            assert journal._write(table, changes) == ""
+        with closing(JournalProcess(tmp_path)) as process:
+            assert process.open(journal.ROOM_BYTES) is not None
+            process.write(changes)
 
 
 @pytest.mark.slow
@@ -292,9 +295,8 @@ def test_a_journal_that_cannot_be_written_is_told_and_turns_the_tier_off(
         kvstore.connect(node.address, SPEC, timeout_s=30) as store,
         store.attach(kvstore.BlockSpec("other", block_bytes=None)) as other,
     ):
-        limits = resource.prlimit(node.pid, resource.RLIMIT_FSIZE)
         # This file size limit fails journal writes, but leaves room for the node's log.
-        resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (8192, limits[1]))
+        limit_file_size(node.pid, 8192)
         remove = partial(store.remove, names(10))
         for call in (remove, remove, other.clear):
             with pytest.raises(DiskUnavailable, match="a restart may bring them back"):
@@ -303,25 +305,35 @@ def test_a_journal_that_cannot_be_written_is_told_and_turns_the_tier_off(
         assert not store.usage().ssd_on
         assert _core.nodes_at(node.address, b"", 10**10)[0][0]["disk"] == "off"
         put(store, names(200, 1000))  # The DRAM tier keeps working.
-        resource.prlimit(node.pid, resource.RLIMIT_FSIZE, limits)
+        limit_file_size(node.pid)
         until(lambda: store.usage().ssd_on and works(remove), 30)
         node.kill()
     with opened() as store:
         assert held(store, names(100)) == names(90, 10)
 
 
-def test_a_journal_recovers_from_a_failed_write_of_its_meta_page(opened, tmp_path, caplog):
+FAILS_A_META_PAGE = """
+import fcntl
+real = database.Database.write
+def write(self, changes, *others):
+    if any(key[:1] == b"x" for key, _ in changes) and once():
+        read_only = os.open(folder + "/journal/data.mdb", os.O_RDONLY)
+        # LMDB writes its meta pages through a descriptor of their own, which has O_DSYNC.
+        (meta,) = (n for n in range(3, read_only) if fcntl.fcntl(n, fcntl.F_GETFL) & os.O_DSYNC)
+        os.dup2(read_only, meta)
+    real(self, changes, *others)
+database.Database.write = write
+"""
+
+
+@pytest.mark.slow
+def test_a_journal_recovers_from_a_failed_write_of_its_meta_page(
+    opened, tmp_path, monkeypatch, caplog
+):
     with opened() as store:
         put(store, names(100))
-    file = (tmp_path / "ssd/journal/data.mdb").resolve()
-    with opened() as store, file.open("rb") as read_only:
-        # LMDB writes its meta pages through a descriptor of their own, which has O_DSYNC.
-        (meta,) = (
-            int(link.name)
-            for link, target in open_files("self").items()
-            if target == str(file) and fcntl.fcntl(int(link.name), fcntl.F_GETFL) & os.O_DSYNC
-        )
-        os.dup2(read_only.fileno(), meta, inheritable=False)
+    patch_journal_processes(monkeypatch, tmp_path, FAILS_A_META_PAGE)
+    with opened() as store:
         with pytest.MonkeyPatch.context() as full_disk:
             full_disk.setattr("kvstore.journal.ROOM_BYTES", 1 << 62)
             assert not works(partial(store.remove, names(10)))

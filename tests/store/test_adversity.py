@@ -211,8 +211,10 @@ def test_closing_ends_a_put_that_waits() -> None:
         thread = threading.Thread(
             target=lambda: results.append(store.put(["b"], [bytes(MIB)], timeout=3600))
         )
+        node = store._native.node()
+        lookups = node.num_lookups()
         thread.start()
-        time.sleep(0.2)
+        until(lambda: node.num_lookups() > lookups)  # The put has begun.
         store.close()
         thread.join()
     assert list(results[0]) == [Status.CANCELLED]
