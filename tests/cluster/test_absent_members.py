@@ -1,7 +1,6 @@
 """Tests that an absent node or disk does not block a removal, or undo it when it returns."""
 
 import json
-import resource
 import shutil
 import time
 import urllib.error
@@ -10,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from builders import write_private
+from journals import limit_file_size
 from nodes import MIB, Holder, NodeProcess, until
 from pool import CHAIN_BLOCKS, SPEC, keys_of, put, read
 from releases import LATEST, package_of
@@ -199,15 +199,14 @@ def test_a_restart_of_five_minutes_under_removals_keeps_all_other_blocks_and_pin
 def test_removals_go_on_beside_a_disk_that_takes_no_writes(cluster, recovers):
     node, _ = with_chains(cluster, ssd=True)
     store, objects = cluster.store(timeout_s=5), cluster.objects()
-    limits = resource.prlimit(node.pid, resource.RLIMIT_FSIZE)
     # This file size limit fails the SSD tier's writes, but leaves room for the node's log.
-    resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (8192, limits[1]))
+    limit_file_size(node.pid, 8192)
     assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
     cluster.store(model="cleared").clear()
     assert [objects.upsert("key", value) for value in (b"old", b"new")] == [0, 0]
     assert (objects.get("key"), len(owed(cluster))) == (b"new", 1)
     if recovers:
-        resource.prlimit(node.pid, resource.RLIMIT_FSIZE, limits)
+        limit_file_size(node.pid)
         until(lambda: not owed(cluster))
     node.kill()
     cluster.start(node)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from builders import same_package
 from nodes import MIB, MasterProcess, NodeProcess, in_time, until
 from pool import Pool
 
@@ -419,3 +422,25 @@ def test_a_small_put_that_waited_for_room_is_invisible_without_a_master(tmp_path
                 pool.master.kill()
             assert putting.result().ok
             assert not putting.result().visible
+
+
+FORKS_BESIDE_A_FINISHED_PUT = """
+import os, signal, sys, kvstore
+spec = kvstore.BlockSpec("m", block_bytes=None)
+with kvstore.connect(sys.argv[1], spec, timeout_s=10, match_timeout_s=10) as store:
+    with store.writing(["key"], block_bytes=4096) as writing:
+        writing.part(0, [bytes(4096)])
+    with store.match_prefix(["key"]) as hit:
+        assert hit.blocks == 1
+if (child := os.fork()) == 0:
+    signal.alarm(30)
+    sys.exit(0)
+assert os.waitpid(child, 0) == (child, 0)
+"""
+
+
+def test_a_forked_child_exits_beside_the_handles_of_a_closed_store(tmp_path):
+    with Pool(tmp_path) as pool:
+        pool.node("")
+        command = [sys.executable, "-c", FORKS_BESIDE_A_FINISHED_PUT, pool.master.address]
+        subprocess.run(command, env=same_package(), check=True)

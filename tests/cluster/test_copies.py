@@ -1,7 +1,6 @@
 """Tests copies between real nodes: repair, drain, hot prefixes and `replicate`."""
 
 import json
-import resource
 import shutil
 import socket
 import time
@@ -10,12 +9,14 @@ import urllib.request
 import grpc
 import pytest
 from command import run_process
+from journals import limit_file_size
 from nodes import MIB, NodeProcess, until
 from pool import BLOCK_BYTES, CHAIN_BLOCKS, SPEC, Pool, bytes_of, keys_of, put, read
 
 import kvstore
 import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
+from kvstore import _core
 
 
 @pytest.fixture
@@ -36,6 +37,25 @@ def metrics_of(process):
 
 
 # ---- repair --------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_a_repair_resumes_when_a_clear_makes_room(pool):
+    lost, holder = (pool.node(host, policy="lru") for host in "ab")
+    store = pool.store(replicas=2)
+    assert put(store, 1).replicas == 2
+    full = pool.node("c", policy="lru")
+    other = pool.store(full.address, kvstore.BlockSpec("other", block_bytes=BLOCK_BYTES))
+    for chain in range(24):
+        put(other, chain)
+    time.sleep(_core.timing_s("replica_wait"))
+    pool.barrier(store, other)
+    lost.kill()
+    until(lambda: pool.states()[holder.address]["short_blocks"] == CHAIN_BLOCKS)
+    pool.barrier()
+    assert pool.blocks_at(full) == 0
+    other.clear()
+    until(lambda: pool.blocks_at(full) == CHAIN_BLOCKS)
 
 
 @pytest.mark.slow
@@ -74,10 +94,12 @@ def test_the_replicas_on_a_lost_disk_are_repaired(pool, tmp_path, fate):
     for chain in range(12):
         assert put(store, chain).replicas == 2
     spares = [pool.node(host, 64) for host in "cd"]  # A smaller cluster repairs after any restart.
-    time.sleep(4)  # The checks that follow the puts and the joins would repair the loss, too.
+    # The checks that follow the puts and the joins would repair the loss, too.
+    time.sleep(_core.timing_s("replica_wait"))
+    pool.barrier(store)
     if fate == "fails":
         # A file size limit of 0 makes every disk write of the node fail.
-        resource.prlimit(own.pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
+        limit_file_size(own.pid, 0)
         put(pool.store(own.address), 12)
         until(lambda: pool.states()[own.address]["disks_off"], 30)
     else:
@@ -348,5 +370,5 @@ def test_a_copy_under_way_does_not_bring_back_what_has_gone(pool, end):
     # Connect to the destination directly, so that the source node misses the removal.
     there = pool.store(destination.address)
     there.remove(keys_of(there, 1, 32)) if end == "remove" else there.clear()
-    time.sleep(1)
+    pool.barrier()
     assert pool.blocks_at(destination) == 0

@@ -6,7 +6,6 @@ new node has a new address, and nobody runs `kvstore forget`.
 
 import itertools
 import json
-import resource
 import sys
 import time
 from base64 import b64decode, b64encode
@@ -14,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from checked_clients import Workload
+from journals import limit_file_size
 from links import in_own_network, run
 from nodes import until
 from sites import NETWORKS, NODES, Node, Site
@@ -56,7 +56,7 @@ class Churn(Drill):
             end = time.monotonic() + 60
             # Fail all file writes of node 0, including its log; this node is never replaced.
             if minute == 1:
-                resource.prlimit(self.site.nodes[0].pid, resource.RLIMIT_FSIZE, (0, 0))
+                limit_file_size(self.site.nodes[0].pid, 0)
             way = (self.scale_in, self.crash, self.vanish)[minute % 3]
             self.attempt(self.replace, way, NODES + minute)
             time.sleep(max(0, end - time.monotonic()))

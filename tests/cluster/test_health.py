@@ -4,13 +4,13 @@ import base64
 import itertools
 import json
 import random
-import resource
 import time
 from contextlib import suppress
 from pathlib import Path
 from unittest import mock
 
 import pytest
+from journals import limit_file_size
 from nodes import MIB, MasterProcess, NodeProcess, until
 from pool import Pool, put, read
 from releases import package_of
@@ -250,11 +250,11 @@ def test_a_full_file_system_and_a_disk_that_is_off(tmp_path):
         filler.unlink()
         expect(at)
         # A file size limit of 0 makes every disk write of the node fail.
-        before = resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
+        limit_file_size(node.pid, 0)
         expect(at, ("disk_off", node.address), traffic=new_chains(pool.store(), 16))
         assert problems(node.address) == {("disk_off", node.address)}
         assert "firewall" not in str([*doctor.reach(NodeAddress(at, b""))])
-        resource.prlimit(node.pid, resource.RLIMIT_FSIZE, before)
+        limit_file_size(node.pid)
         expect(at)
 
 

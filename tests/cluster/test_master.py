@@ -233,10 +233,9 @@ def test_a_namespace_is_cleared_at_every_node_also_one_that_was_away(
     tmp_path: Path, master: Master
 ) -> None:
     nodes = [joined(tmp_path, master), joined(tmp_path, master)]
+    # This client gives the master the namespace's spec, and keeps the empty namespace from ending.
+    naming = kvstore.connect(master.address, ANY, timeout_s=10)
     stores = [kvstore.connect(node.address, ANY, timeout_s=10) for node in nodes]
-    # Connecting registers the namespace's spec with the master.
-    with kvstore.connect(master.address, ANY, timeout_s=10):
-        pass
 
     def known() -> list[Any]:
         request = pb.ListNamespacesRequest()
@@ -261,6 +260,7 @@ def test_a_namespace_is_cleared_at_every_node_also_one_that_was_away(
     assert not any(store.exists(["a"])[0] for store in stores)
     for store in stores:
         assert store.put(["b"], [b"x"]).ok
+    naming.close()
     with nodes[1].paused():
         assert len(clear().behind) == 1
         # The new master learns of the clear from the other node, and informs the paused one.

@@ -4,15 +4,18 @@ import shutil
 import socket
 import subprocess
 import sys
+from contextlib import ExitStack, contextmanager
 
 import pytest
+from barrier import barrier
 from builders import same_package, write_private
-from nodes import MasterProcess, NodeProcess, until
+from nodes import Holder, MasterProcess, NodeProcess, until
 from pool import CHAIN_BLOCKS, SPEC, keys_of, on_host, put, read
 from releases import package_of
-from stored import ALICE, TIMEOUT_S, Stored, members, readiness
+from stored import ALICE, SECRET, TIMEOUT_S, Stored, members, readiness
 
 import kvstore
+from kvstore.cli.tenants import call
 from kvstore.integrations.mooncake import ReplicateConfig, SoftPinAction
 
 pytestmark = pytest.mark.slow
@@ -301,3 +304,78 @@ def test_a_second_master_is_refused_the_state_file_until_the_first_has_ended(tmp
         first.start()
     finally:
         first.kill()
+
+
+def test_a_node_holds_back_its_old_blocks_while_its_masters_share_no_state(tmp_path, set_timing):
+    set_timing(settling=0)
+    with ExitStack() as stack:
+        masters = []
+        for name in "ab":
+            (folder := tmp_path / name).mkdir()
+            masters.append(MasterProcess(folder, "--state", str(folder / "state.json")))
+            stack.callback(masters[-1].kill)
+        options = {"ssd": str(tmp_path / "ssd"), "ssd_capacity": "32MiB", "metrics": "127.0.0.1:0"}
+        node = NodeProcess(tmp_path, master=",".join(each.address for each in masters), **options)
+        stack.callback(node.kill)
+        store = stack.enter_context(kvstore.connect(node.address, SPEC, timeout_s=TIMEOUT_S))
+        until(lambda: store.usage().ssd_on)
+        put(store, 1)
+        assert node.stop() == 0
+        set_timing(join_again=20)  # The node waits this long for the second master's answer.
+        node.start()
+        until(lambda: "old blocks wait" in node.log())
+        assert readiness(node) != "ok"
+        assert read(store, 1) == 0
+        masters[1].kill()
+        until(lambda: read(store, 1) == CHAIN_BLOCKS)
+
+
+# ---- what returns
+
+
+@pytest.mark.parametrize("in_cluster", [False, True])
+def test_a_pool_that_has_sat_out_a_run_of_its_disk_is_dropped(cluster, tmp_path, in_cluster):
+    options = {"dram": "16MiB", "ssd": str(tmp_path / "disk"), "ssd_capacity": "32MiB"}
+    options |= {"token_file": cluster.token_file, "metrics": "127.0.0.1:0"}
+    options |= {"master": cluster.address} if in_cluster else {}
+    kept = options | {"keep_pool": cluster.enter_context(Holder(tmp_path)).path}
+
+    @contextmanager
+    def run(flags):
+        with NodeProcess(tmp_path, **flags) as node:
+            until(lambda: readiness(node) == "ok")
+            with cluster.store(node.address, token=SECRET) as store:
+                yield store
+
+    with run(kept) as store:
+        put(store, 1)
+    with run(kept) as store:
+        assert read(store, 1) == CHAIN_BLOCKS
+    with run(options) as store:
+        store.remove(keys_of(store, 1))
+        put(store, 2)
+    with run(kept) as store:
+        until(lambda: read(store, 2) == CHAIN_BLOCKS)
+        assert read(store, 1) == 0
+
+
+@pytest.mark.parametrize("master_restarts", [False, True])
+def test_a_tenants_clear_reaches_a_node_that_has_expired(cluster, master_restarts):
+    node, other = cluster.node("a", ssd=True), cluster.node("b")
+    with cluster.store(node.address) as store:
+        put(store, 1)
+        barrier(masters=[cluster.address], token=SECRET)
+    assert node.stop() == 0
+    cluster.forget(node)
+    if master_restarts:
+        cluster.restart_masters()
+        cluster.wait_for(other)
+        # A tenant learns of that node, but cannot empty it of other tenants' blocks.
+        told = call(cluster.address, ALICE, {"do": "unheard", "empties": True})
+        assert told == {"nodes": [node.address], "emptied": []}
+    done = cluster.run("namespaces", "clear", "--tenant", "alice", "--connect", cluster.address)
+    assert done.returncode == 0, done.stderr
+    assert ("begins empty" in done.stdout) == master_restarts
+    cluster.restart_masters()
+    cluster.start(node)
+    assert read(cluster.store(node.address), 1) == 0

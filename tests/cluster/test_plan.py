@@ -10,6 +10,7 @@ from xml.etree import ElementTree as ET
 import numpy as np
 import prompts
 import pytest
+from barrier import barrier
 from command import COMMAND, environment
 from nodes import MIB, MasterProcess, NodeProcess, until
 from pool import Pool
@@ -44,7 +45,7 @@ def chats(count, seed, requests):
 def curve_after(store, trace):
     blocks = sum(len(request.hash_ids) for request in trace)
     until(lambda: store.demand().curve.blocks >= 0.97 * blocks, 30)
-    time.sleep(2)
+    time.sleep(2)  # The curve holds each request back for up to 1.5 s, to put them in order.
     return store.demand().curve
 
 
@@ -101,7 +102,7 @@ def cluster(pool, masters, nodes, mib, **options):
     patient = {"timeout_s": 10, "match_timeout_s": 2}
     stores = [pool.enter_context(kvstore.connect(at, SPEC, **patient)) for at in addresses]
     until(lambda: all(store.usage().pool_bytes == nodes * mib * MIB for store in stores))
-    time.sleep(1.5)  # Let the masters discover each other.
+    barrier(masters=addresses, copies=False)
     return addresses, stores
 
 
@@ -381,7 +382,7 @@ def test_the_curve_beside_real_clusters_of_half_and_twice_the_size(
             for _ in range(2):
                 pool.node("", int(mib * factor), policy=policy)
             pool.leader()
-            time.sleep(3)  # Let the masters complete their indexes and discover each other.
+            barrier(masters=[each.address for each in pool.masters])
             stores = [kvstore.connect(each.address, SPEC, **patient) for each in pool.masters]
             stores = [pool.enter_context(store) for store in stores]
             # Keep puts small, as the adaptive policy falls back to LRU if they exceed free space.

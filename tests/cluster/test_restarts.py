@@ -389,7 +389,7 @@ def test_four_full_nodes_restart_under_traffic_and_copy_nothing(tmp_path):
             for n in range(4)
         ]
         store = pool.store(replicas=2)
-        time.sleep(2)  # Let the replica scans triggered by the joins finish.
+        pool.barrier()
         for chain in range(200):
             put(store, chain)
         before = set()
@@ -410,7 +410,7 @@ def test_four_full_nodes_restart_under_traffic_and_copy_nothing(tmp_path):
         for node in nodes:
             pool.restart(node)
             assert "drain" not in node.log()
-        time.sleep(1)
+        pool.barrier()
         assert thread.is_alive()
         assert np.mean(found) > 0.9 * CHAIN_BLOCKS
         assert len(before & {block.key for block in store.list()}) >= 0.99 * len(before)

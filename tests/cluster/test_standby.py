@@ -6,6 +6,7 @@ import time
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
+from barrier import REPORTS, barrier
 from etcd import EtcdProcess
 from nodes import MIB, MasterProcess, NodeProcess, until
 from pool import CHAIN_BLOCKS, SPEC, keys_of, on_host, put, read
@@ -129,7 +130,7 @@ def test_another_master_leads_and_no_call_notices(cluster, fault):
         time.sleep(30 - (time.monotonic() - began) if "30" in fault else 0)
         leader.start() if fault == "killed" else leader.resume()
         assert not cluster.standing(leader)["leads"]
-        time.sleep(2)
+        barrier(masters=[master.address for master in cluster.masters])
     holder = next(iter(stores[0].match_prefix(keys_of(stores[0], 0)).by_node))
     next(node for node in nodes if node.address == holder).stop()
     until(lambda: all(replicas_of(stores[0], chain) == 2 for chain in HELD), 20)
@@ -154,9 +155,13 @@ def test_a_node_refuses_the_orders_of_a_term_that_is_over(tmp_path):
             put(store, 1)
         with kvstore.connect(two.address, SPEC, timeout_s=10) as other:
             _core.drain_at(one.address, b"", "begin", 10**10)
-            time.sleep(1.5)
+            until(lambda: "orders refused master=" in one.log())
+            for _ in range(2 * REPORTS):  # A drain that is obeyed takes a few reports.
+                last = [node["reported_s"] for node in masters[0].members()]
+                until(
+                    lambda last=last: min(n["reported_s"] for n in masters[0].members()) > max(last)
+                )
             assert other.list() == []
-            assert "orders refused master=" in one.log()
             masters[0].set_leadership(7, 2**62, 2**62)
             until(lambda: len(other.list()) == CHAIN_BLOCKS)
 

@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from nodes import NodeProcess
+from nodes import NodeProcess, until
 from vllm_engine import NEEDS_VLLM, Engine, prompts, usage
 
 pytestmark = [*NEEDS_VLLM, pytest.mark.long]
@@ -91,5 +91,4 @@ def test_loaded_blocks_are_told_by_their_tier(tmp_path):
             assert subscriber.listen() == ["CPU"] * 9
             assert node.stop() == 0
             node.start()
-            time.sleep(2)
-            assert subscriber.listen() == ["STORAGE"] * 9
+            until(lambda: subscriber.listen() == ["STORAGE"] * 9, 60)

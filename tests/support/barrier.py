@@ -12,12 +12,14 @@ from kvstore.cli.tenants import call
 REPORTS = 4
 
 
-def barrier(*stores, masters=(), token=b""):
+def barrier(*stores, masters=(), token=b"", copies=True):
     """Returns when `stores` have sent their releases and counters, their nodes are idle, and each
     of the addresses in `masters` has applied the reports of its live nodes and has answered them.
+    By then the masters have also heard each other, and the scans and copies that were due are over.
+    Pass `copies=False` for several masters without etcd, since nodes obey only one of them.
 
     The stores must hold no hit or unfinished put. The barrier does not wait for work that a timer
-    starts, such as a repair, or for statistics that masters pass to each other.
+    has yet to start, such as the repair after a node's silence.
     """
     for store in stores:
         store.demand()  # This call sends the store's counters first.
@@ -25,18 +27,20 @@ def barrier(*stores, masters=(), token=b""):
         assert store.settle(60)
         assert_node_idle(store)
     for _ in range(REPORTS):
-        _await_reports({master: _heard(master, token) for master in masters}, token)
+        _await_news({master: _heard(master, token) for master in masters}, token)
+    if copies:
+        until(lambda: not any(_heard(master, token)["copies"] for master in masters), 60)
 
 
-def _await_reports(before, token):
-    def all_have_reported():
-        return all(
-            reported_s != earlier.get(node)
-            for master, earlier in before.items()
-            for node, reported_s in _heard(master, token).items()
+def _await_news(before, token):
+    def has_news(master):
+        earlier, now = before[master], _heard(master, token)
+        others = [name for name, at in now["masters"].items() if at != earlier["masters"].get(name)]
+        return len(others) >= len(before) - 1 and all(
+            at != earlier["nodes"].get(node) for node, at in now["nodes"].items()
         )
 
-    until(all_have_reported)
+    until(lambda: all(map(has_news, before)))
 
 
 def _heard(master, token):

@@ -1,0 +1,139 @@
+"""Tests that pins last: repairs and drains restore a kept pin, and an unpin is applied once."""
+
+import time
+
+import pytest
+from barrier import barrier
+from nodes import NodeProcess, until
+from pool import CHAIN_BLOCKS, SPEC, keys_of, put, read
+from ssd_blocks import names
+from stored import SECRET, TIMEOUT_S, Stored, readiness, succeeds
+
+import kvstore
+from kvstore.cli.tenants import call
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def cluster(tmp_path, set_timing):
+    set_timing(join_again=0.1, settling=0.5)
+    with Stored(tmp_path, "state") as made:
+        yield made
+
+
+def pinned_at(cluster, node):
+    with cluster.store(node.address) as store:
+        return store.usage().pinned_blocks
+
+
+def catch_up(cluster):
+    barrier(masters=[cluster.address], token=SECRET)
+
+
+def test_crashes_in_turn_leave_both_replicas_pinned(cluster):
+    nodes = [cluster.node(host, ssd=True) for host in "ab"]
+    store = cluster.store(replicas=2)
+    assert put(store, 1).replicas == 2
+    assert store.pin(keys_of(store, 1), keep=True) == CHAIN_BLOCKS
+    for node in nodes:  # A clean restart leaves an unpinned copy on the SSD.
+        assert node.stop() == 0
+        cluster.start(node)
+    for node in nodes:
+        node.kill()
+        cluster.start(node)
+        until(lambda node=node: pinned_at(cluster, node) == CHAIN_BLOCKS)
+    until(lambda: read(store, 1) == CHAIN_BLOCKS)
+    assert store.unpin(keys_of(store, 1)) == CHAIN_BLOCKS
+    catch_up(cluster)
+    assert [pinned_at(cluster, node) for node in nodes] == [0, 0]
+
+
+def test_a_drain_hands_the_pin_to_a_node_that_has_the_block(cluster):
+    leaving, staying = cluster.node("a"), cluster.node("b")
+    for node in (leaving, staying):
+        put(cluster.store(node.address), 1)
+        put(cluster.store(node.address), 2)
+    direct = cluster.store(leaving.address)
+    assert direct.pin(keys_of(direct, 1), keep=True) == CHAIN_BLOCKS
+    catch_up(cluster)
+    assert leaving.stop() == 0
+    kept = {block.key for block in cluster.store(staying.address).list() if block.kept}
+    assert len(kept) == CHAIN_BLOCKS
+    assert cluster.store().unpin(keys_of(direct, 1)) == CHAIN_BLOCKS
+
+
+@pytest.mark.parametrize("through_master", [False, True])
+@pytest.mark.parametrize("ttl_s", [None, 3600])
+def test_an_unpin_at_a_frozen_node_counts_and_ends_one_pin_later(cluster, through_master, ttl_s):
+    node = cluster.node("a")
+    owner = cluster.store(node.address)
+    engine = cluster.store("" if through_master else node.address, timeout_s=2)
+    for chain in (1, 2, 3):
+        put(owner, chain)
+    kept, twice, once = (keys_of(owner, chain) for chain in (1, 2, 3))
+    assert owner.pin(kept, keep=True) == CHAIN_BLOCKS
+    for keys in (kept, twice, once):
+        assert engine.pin(keys, ttl_s=ttl_s) == CHAIN_BLOCKS
+    assert engine.pin(twice) == CHAIN_BLOCKS
+    with node.paused():
+        # The first request waits in the node's socket, and the client sends it again later.
+        assert [engine.unpin(keys) for keys in (twice, kept, once)] == [CHAIN_BLOCKS] * 3
+    until(lambda: owner.usage().pinned_blocks == 2 * CHAIN_BLOCKS)
+    until(lambda: read(engine, 2) == CHAIN_BLOCKS)
+    assert engine.unpin(twice) == CHAIN_BLOCKS
+    until(lambda: owner.usage().pinned_blocks == CHAIN_BLOCKS)
+    assert sum(block.kept for block in owner.list()) == CHAIN_BLOCKS
+
+
+def test_a_queued_unpin_does_not_end_a_later_pin(tmp_path, set_timing):
+    set_timing(maintenance_busy=3600, maintenance_idle=3600)
+    with (
+        NodeProcess(tmp_path) as node,
+        kvstore.connect(node.address, SPEC, transport="tcp", timeout_s=2) as store,
+    ):
+        put(store, 1)
+        keys = keys_of(store, 1)
+        assert store.pin(keys, ttl_s=3600) == CHAIN_BLOCKS
+        with node.paused():
+            assert store.unpin(keys) == CHAIN_BLOCKS
+        until(lambda: read(store, 1) == CHAIN_BLOCKS)
+        assert store.pin(keys, ttl_s=3600) == CHAIN_BLOCKS
+        assert store.remove(["another"]) == 0  # A removal, too, waits for what is queued.
+        assert store.usage().pinned_blocks == CHAIN_BLOCKS
+
+
+def test_the_end_of_a_kept_pin_does_not_overtake_a_queued_unpin(cluster):
+    node = cluster.node("a")
+    store = cluster.store(node.address, timeout_s=2)
+    for chain in (1, 2):
+        put(store, chain)
+    keys, others = keys_of(store, 1), keys_of(store, 2)
+    assert store.pin(keys, keep=True) == store.pin(keys) == store.pin(others) == CHAIN_BLOCKS
+    with node.paused():  # Only the first of these requests reaches the node's socket.
+        assert store.unpin(others) == store.unpin(keys) == CHAIN_BLOCKS
+    until(lambda: succeeds(store.list))
+    assert store.unpin(keys) == CHAIN_BLOCKS
+    until(lambda: pinned_at(cluster, node) == 0)
+
+
+def test_a_scan_during_a_restart_spreads_no_pin_that_has_ended(cluster, set_timing):
+    set_timing(copy_ttl=2)  # A node remembers an unpin for this long.
+    staying, returning = cluster.node("a"), cluster.node("b", ssd=True)
+    store, keys = cluster.store(replicas=2, block_bytes=4096), names(3000)
+    assert store.put(keys, [bytes(4096)] * len(keys)).replicas == 2
+    assert store.pin(keys, keep=True) == len(keys)
+    assert returning.stop() == 0
+    cluster.forget(returning)
+    assert store.unpin(keys) == len(keys)
+    third = cluster.node("c")
+    time.sleep(2)
+    returning.start()
+    third.kill()
+    with cluster.store(returning.address) as direct:
+        until(lambda: direct.usage().pinned_blocks > 0 or readiness(returning) == "ok")
+    call(cluster.address, SECRET, {"do": "forget", "node": third.address}, TIMEOUT_S)
+    cluster.wait_for(returning)
+    catch_up(cluster)
+    until(lambda: pinned_at(cluster, returning) == 0)
+    assert pinned_at(cluster, staying) == 0
