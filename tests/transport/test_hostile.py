@@ -155,26 +155,26 @@ def test_a_session_is_joined_by_its_name_only(address: str) -> None:
 # ---- versions ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("least", "most"), [(0, 0), (6, 6), (6, 65535), (6, 1), (1, 0)])
+@pytest.mark.parametrize(("least", "most"), [(0, 0), (7, 7), (7, 65535), (7, 1), (1, 0)])
 def test_no_version_in_common_is_told_with_both_ranges(address: str, least: int, most: int) -> None:
     with Line(address) as line:
         line.send("Hello", **raw.hello_fields(version_min=least, version_max=most))
         refused = refusal(line)
         assert refused.why is Why.VERSION
-        assert "1 to 5" in refused.message
+        assert "1 to 6" in refused.message
         assert f"{least} to {most}" in refused.message
 
 
 def test_a_hello_of_a_version_to_come_is_told_so_too(address: str) -> None:
     with Line(address) as line:
-        line.socket.sendall(raw.frame("Hello", struct.pack("<HH", 6, 9) + b"in another order"))
+        line.socket.sendall(raw.frame("Hello", struct.pack("<HH", 7, 9) + b"in another order"))
         assert refusal(line).why is Why.VERSION
 
 
 def test_the_highest_version_of_both_is_spoken(address: str) -> None:
     with Line(address) as line:
         assert line.greet(TOKEN, version_min=0, version_max=7).epoch
-    for offered, spoken in {7: 5, 4: 4, 3: 3, 2: 2, 1: 1}.items():
+    for offered, spoken in {7: 6, 5: 5, 4: 4, 3: 3, 2: 2, 1: 1}.items():
         with Line(address) as line:
             _, challenge = begin(line, version_min=0, version_max=offered)
             assert raw.decode("Challenge", challenge).version == spoken

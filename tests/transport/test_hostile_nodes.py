@@ -81,11 +81,11 @@ def test_a_clients_proof_as_a_nodes_is_none() -> None:
 
 def test_a_version_the_client_does_not_speak_is_refused() -> None:
     def newer(hello: bytes, body: bytes) -> bytes:
-        # Claim wire version 6, and append an empty list of further proofs.
-        body = b"\6\0" + body[2:] + bytes(4)
+        # Claim wire version 7, and append an empty list of further proofs.
+        body = b"\7\0" + body[2:] + bytes(4)
         return body[:34] + raw.prove(TOKEN, raw.NODE, hello, body) + body[66:]
 
-    refused(FakeNode(challenge=newer), "version 6.*1 to 5")
+    refused(FakeNode(challenge=newer), "version 7.*1 to 6")
 
 
 OPENINGS = {
