@@ -341,3 +341,28 @@ def test_a_plan_begins_with_its_doubts(tmp_path):
     first, *_, last = CliRunner().invoke(app, words).output.splitlines()
     (doubt,) = json.loads(last)["trace_doubts"]
     assert first == f"warning: the figures may be far off: {doubt}"
+
+
+def test_counts_in_sglangs_finished_rows_check_the_received_prompts(load):
+    def log(counted):
+        out = {"out": {"meta_info": {"prompt_tokens": counted}}}
+        prompt = {"input_ids": list(range(100))}
+        return [sglang("received", 0, **prompt), sglang("finished", 1, **prompt) | out] * 3
+
+    assert not load(log(100)).doubts
+    assert "counts 60,000 prompt tokens where 300 were read" in load(log(20_000)).doubts[0]
+
+
+def test_a_star_reads_every_part_of_a_prompt(load):
+    parts = [
+        {"timestamp": UNIX_S + at, "parts": [{"t": RULES}, {"t": str(at) * 300}]} for at in (1, 2)
+    ]
+    whole = [{"timestamp": UNIX_S + at, "prompt": f"{RULES}\n{str(at) * 300}"} for at in (1, 2)]
+    assert load(parts, "prompt=parts.*.t").requests == load(whole).requests
+
+
+def test_a_condition_on_a_path_that_no_row_has_is_warned_of(load):
+    rows = [{"timestamp": UNIX_S + at, "prompt": RULES, "status": 200} for at in (1, 2)]
+    warning = "no row has staus, which --where names"
+    assert warning in load(rows, where="staus!=429").warnings
+    assert not any("--where" in each for each in load(rows, where="status!=429").warnings)

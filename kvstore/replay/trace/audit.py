@@ -89,6 +89,10 @@ class Audit:
             self._tokens.add(read, logged)
             self._calls.add(len(lengths), logged_calls(row))
 
+    def note_mean(self, lengths: Sequence[int], logged_mean: float) -> None:
+        """Notes the mean prompt that the log counts in other rows than those of its prompts."""
+        self._tokens.add(sum(lengths), round(logged_mean * len(lengths)))
+
     def doubts(self) -> Iterator[str]:
         """Yields a warning for each way in which the file contradicts what was read."""
         tokens, calls = self._tokens, self._calls

@@ -15,6 +15,7 @@ KNOWN_LOGS: Final = (
         signs=(("event",), ("rid",), ("obj", "obj.rid")),
         # SGLang logs each request again when it has finished.
         where=(Condition("event", ("request.received",)),),
+        counts_apart=True,
         fields={
             "prompt": ("obj.input_ids", "obj.text"),
             "timestamp": ("timestamp",),

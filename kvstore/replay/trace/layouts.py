@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.config import show
 from kvstore.errors import InvalidArgument
+from kvstore.replay.trace.audit import logged_tokens
 from kvstore.replay.trace.chats import PREAMBLE
 from kvstore.replay.trace.fields import decoded
 from kvstore.replay.trace.forms import COLUMNS, OUTPUT_FIELDS, PROMPT_FIELDS, TIME_FIELDS, unwrapped
@@ -32,6 +33,7 @@ _HIDDEN: Final[Mapping[str, Iterable[str]]] = {
 }
 # Any other field in which a path begins is dropped, so that it causes no warning as unread.
 _KEPT: Final = frozenset((*FIELD_NAMES, *PROMPT_FIELDS, *TIME_FIELDS, *OUTPUT_FIELDS))
+_JOINED: Final = ("prompt", "system", "tools", "hash_ids")
 _ROWS_LISTED: Final = 20
 _PATHS_LISTED: Final = 40
 
@@ -60,12 +62,14 @@ class Layout:
     signs: the paths by which a row of that log is recognised. It must have one of each tuple.
     fields: the paths of each field, of which the first with a value counts. The paths of "rows"
         start at the record, and all others at a row.
+    counts_apart: whether the rows that `where` leaves out count the requests' prompt tokens.
     """
 
     name: str = ""
     signs: tuple[tuple[str, ...], ...] = ()
     fields: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     where: tuple[Condition, ...] = ()
+    counts_apart: bool = False
 
     def without(self, name: str) -> Layout:
         """Returns this layout without the field `name`."""
@@ -118,6 +122,9 @@ class Selector:
         self._rows = self._selected = 0
         self._own_paths: dict[str, None] = {}
         self._unmet_names = set(given.fields)
+        self._unmet_paths = {condition.path for condition in given.where}
+        # A server may log a request's prompt tokens in a later row, which is not selected.
+        self.counted_rows = self.counted_tokens = 0
 
     def columns(self) -> set[str]:
         """Returns the names of the CSV columns that may hold a prompt."""
@@ -142,9 +149,19 @@ class Selector:
             self._rows += 1
             if self._rows <= _ROWS_LISTED:
                 self._own_paths |= dict.fromkeys(islice(paths_in(row), _PATHS_LISTED + 1))
+            self._unmet_paths = {at for at in self._unmet_paths if first_at(row, [at]) is None}
             if all(condition.holds(row) for condition in self.layout.where):
                 self._selected += 1
                 yield self._renamed(row) if self.layout.fields else unwrapped(row)
+            elif self.layout.counts_apart and not self._given.where:
+                logged = first_at(row, self.layout.fields["prompt_tokens"])
+                tokens = logged_tokens({"prompt_tokens": logged})
+                self.counted_rows += tokens > 0
+                self.counted_tokens += tokens
+
+    def warnings(self) -> list[str]:
+        """Returns a warning for each path of the user's conditions that no row has."""
+        return [f"no row has {path}, which --where names" for path in sorted(self._unmet_paths)]
 
     def selection(self) -> str:
         """Returns how many rows have met the conditions, or "" if all have."""
@@ -171,7 +188,7 @@ class Selector:
 
     def _renamed(self, row: Row) -> Row:
         fields = self.layout.without("rows").fields
-        named = {name: _typed(name, first_at(row, paths)) for name, paths in fields.items()}
+        named = {name: _field(name, row, paths) for name, paths in fields.items()}
         named = {name: value for name, value in named.items() if value is not None}
         self._unmet_names.difference_update(named)
         own = unwrapped(row)
@@ -187,6 +204,19 @@ class Selector:
         if self.layout.name:  # A known layout names all that shapes the prompt, so the rest can go.
             own = {of: own[of] for of in (*FIELD_NAMES, *PREAMBLE, *PROMPT_FIELDS) if of in own}
         return own | named
+
+
+def _field(name: str, row: Row, paths: Iterable[str]) -> Any:
+    """Returns the field at the first of its `paths` that has a value, or None. All the items that a
+    `*` finds of a prompt are joined.
+    """
+    values = next(filter(None, (list(values_at(row, path)) for path in paths)), [None])
+    found = [_typed(name, value) for value in values]
+    if len(found) == 1 or name not in _JOINED:
+        return found[0]
+    if name != "hash_ids" and all(isinstance(each, str) for each in found):
+        return "\n".join(found)
+    return [item for each in found for item in (each if isinstance(each, list) else [each])]
 
 
 def _typed(name: str, value: Any) -> Any:

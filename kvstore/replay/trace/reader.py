@@ -141,6 +141,10 @@ class _Reading:
                 f"rows without a prompt are skipped: {self._skipped:,} of {self._rows:,}, "
                 f"first on line {self._first_skipped_line}"
             )
+        self.warnings.update(dict.fromkeys(self.selector.warnings()))
+        if rows := self.selector.counted_rows:
+            lengths = [turn.input_length for turn in self.turns]
+            self.forms.audit.note_mean(lengths, self.selector.counted_tokens / rows)
         if unread := self.forms.unread.warning():
             self.warnings.setdefault(unread)
 
