@@ -212,7 +212,9 @@ def judge(result: Result, distance: float, noise: float, unrelated: float) -> Re
             "less than half of the prompt hit; check that the store has room, and the writer's log"
         )
         return replace(result, verdict="cannot tell", why=why)
-    if unrelated <= 2 * tolerance:
+    # One noisy sample can inflate the tolerance. It hides nothing if the hit itself is as close as
+    # the noise of a quiet engine.
+    if unrelated <= 2 * min(tolerance, _TIMES_NOISE * distance):
         why = "its own noise is so large that it would hide wrong KV"
         return replace(result, verdict="cannot tell", why=why)
     return replace(result, verdict="agrees")

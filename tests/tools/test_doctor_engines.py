@@ -135,6 +135,8 @@ def test_the_exit_code_gates_a_rollout():
         (0.05, 0.0, 3.0, "agrees"),
         (0.1, 0.0, 3.0, "differs"),
         (1.0, 0.5, 3.0, "cannot tell"),
+        (0.06, 0.18, 0.96, "agrees"),
+        (0.13, 0.18, 0.96, "cannot tell"),
         (0.0, 0.0, 0.0, "cannot tell"),
     ],
 )
