@@ -16,7 +16,7 @@ from kvstore import _core
 from kvstore.config import as_int, show
 from kvstore.errors import InvalidArgument, SpecMismatch
 from kvstore.keys import Keys, text_keys
-from kvstore.spec import DTYPE_BYTES, BlockSpec
+from kvstore.spec import DTYPE_BYTES, WORLD_SIZE_MAX, BlockSpec, check_int
 from kvstore.types import KEY_BYTES, BlockKey
 
 KeysLike: TypeAlias = Keys | npt.NDArray[np.uint8] | Sequence[BlockKey] | Sequence[str | bytes]
@@ -88,6 +88,14 @@ def check_skip(skip_blocks: int, count: int) -> int:
     if not 0 <= skip_blocks <= count:
         raise InvalidArgument(f"skip_blocks={show(skip_blocks)}, but the chain has {count} keys")
     return skip_blocks
+
+
+def check_shared_by(shared_by: object) -> tuple[int, int]:
+    """Returns a reader's number and the count of readers. Raises InvalidArgument."""
+    if not isinstance(shared_by, tuple | list) or len(shared_by) != 2:
+        raise InvalidArgument(f"shared_by={show(shared_by)}; pass (this reader, all readers)")
+    readers = check_int("the count in shared_by", shared_by[1], 1, WORLD_SIZE_MAX)
+    return check_int("the reader in shared_by", shared_by[0], 0, readers - 1), readers
 
 
 def fixed_length(spec: BlockSpec, block_bytes: int | None) -> int:

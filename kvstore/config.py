@@ -352,7 +352,8 @@ class ConnectOptions:
         cannot wait for a node that hangs. A node that misses it is skipped until it answers.
     transport: "shm" maps the memory of a node on this host, "tcp" works everywhere, and "ucx" is
         for RDMA and needs UCX on both sides. "auto" takes "shm" where it works, else "tcp".
-    connections: the most data connections to a node. They are opened for concurrent calls.
+    connections: the most connections that one transfer uses to a node, and at most one for every
+        two CPUs. 0 chooses 16, or down to 4 under a CPU quota, and 4 for a node before 0.6.
     copy_threads: the threads that copy one large batch over "shm", including the caller's. 0
         chooses by the cores.
     wait: False returns even if the node or master has not started, so that all can start in any
@@ -371,7 +372,7 @@ class ConnectOptions:
     timeout_s: float = 1.0
     match_timeout_s: float = 0.1
     transport: str = "auto"
-    connections: int = 4
+    connections: int = 0
     copy_threads: int = 0
     wait: bool = True
     replicas: int = 1
@@ -406,7 +407,7 @@ class ConnectOptions:
             raise InvalidArgument(
                 f"transport={show(self.transport)}; use one of {', '.join(TRANSPORTS)}"
             )
-        check_count(self.connections, "connections", 1, CONNECTIONS_MAX)
+        check_count(self.connections, "connections", 0, CONNECTIONS_MAX)
         for name in ("wait", "send_salt"):
             if not isinstance(getattr(self, name), bool):
                 raise InvalidArgument(f"{name}={show(getattr(self, name))}; use True or False")

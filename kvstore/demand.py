@@ -273,7 +273,7 @@ class Demand:
         """Returns the token statistics of the last few minutes. They are empty for servers older
         than release 0.5.
         """
-        return _sum_of([space.recent for space in self.namespaces])
+        return _sum_of([space.recent for space in self.counted])
 
     def split_models(self) -> Iterator[tuple[NamespaceDemand, NamespaceDemand]]:
         """Finds models for which a tenant uses several namespaces.

@@ -20,7 +20,15 @@ import numpy as np
 import numpy.typing as npt
 
 from kvstore import _core
-from kvstore.arguments import KeysLike, buffers_of, check_skip, fixed_length, resolve_keys, sources
+from kvstore.arguments import (
+    KeysLike,
+    buffers_of,
+    check_shared_by,
+    check_skip,
+    fixed_length,
+    resolve_keys,
+    sources,
+)
 from kvstore.config import ConnectOptions, StoreOptions, as_int, parse_seconds, show
 from kvstore.demand import Demand, Explanation, demand_of, other_namespaces
 from kvstore.errors import AuditFailed, InvalidArgument, NodeUnavailable
@@ -116,7 +124,7 @@ def connect(
     timeout_s: float = 1.0,
     match_timeout_s: float = 0.1,
     transport: str = "auto",
-    connections: int = 4,
+    connections: int = 0,
     copy_threads: int = 0,
     wait: bool = True,
     replicas: int = 1,
@@ -385,17 +393,29 @@ class Store:
         leases = self._native.redeem(ticket)
         return None if leases is None else Hit(self.spec, leases, self._timeout_ns(None))
 
-    def get(self, keys: KeysLike, out: Any, *, timeout: float | None = None) -> GetResult:
+    def get(
+        self,
+        keys: KeysLike,
+        out: Any,
+        *,
+        timeout: float | None = None,
+        shared_by: tuple[int, int] | None = None,
+    ) -> GetResult:
         """Loads the blocks of `keys` into `out`, and verifies their checksums.
 
         `out` accepts the same types as the blocks of `put`. Its buffers must be writable and must
         not overlap. If a block fails after its copy has begun, its buffer is zeroed.
 
+        Pass `shared_by=(i, n)` if this process is number `i` of `n` that get the same blocks at the
+        same time, as the ranks of an MLA model do. If their host has a node of the cluster, a
+        remote block then crosses the network only once.
+
         Raises InvalidArgument, SpecMismatch, BufferBusy. A missing block raises nothing.
         """
         array = self._storage_keys(keys)
+        readers = None if shared_by is None else check_shared_by(shared_by)
         buffers = buffers_of(self.spec, out, len(array), writable=True)
-        return GetResult(*self._native.get(array, buffers, self._timeout_ns(timeout)))
+        return GetResult(*self._native.get(array, buffers, self._timeout_ns(timeout), readers))
 
     # ---- in the background
 

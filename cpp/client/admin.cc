@@ -63,9 +63,10 @@ Answer AdminClient::ask(const auto& message, uint16_t version_min, const char* l
   return answer;
 }
 
-wire::NodesAre AdminClient::nodes() {
-  if (session_->master()) return ask<wire::NodesAre>(wire::Nodes{});
-  return describe_node(session_->options().address.text(), ask<wire::UsageIs>(wire::Usage{}));
+AdminClient::Nodes AdminClient::nodes() {
+  if (session_->master()) return {ask<wire::NodesAre>(wire::Nodes{})};
+  const auto usage = ask<wire::UsageIs>(wire::Usage{});
+  return {describe_node(session_->options().address.text(), usage), usage.health};
 }
 
 wire::Draining AdminClient::drain(const wire::Drain& request) {

@@ -17,7 +17,11 @@ class AdminClient {
   // Returns the address of the connected server.
   std::string name() const { return session_->address().text(); }
 
-  wire::NodesAre nodes();  // Lists the cluster's nodes. A single node lists only itself.
+  struct Nodes {
+    wire::NodesAre listed;
+    std::optional<wire::NodeHealth> health{};  // A master does not set this.
+  };
+  Nodes nodes();  // Lists the cluster's nodes. A single node lists only itself.
   wire::Draining drain(const wire::Drain& request);
   wire::SessionsAre sessions();
   wire::HitStatsReply hit_stats();

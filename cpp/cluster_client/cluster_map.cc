@@ -331,6 +331,20 @@ void ClusterMap::report_unreachable(Member& member) {
   master_->queue_counters(std::move(client_counters), false);
 }
 
+void ClusterMap::note_put(Member& member, std::span<const Status> statuses) {
+  if (!member.failed_puts.add(statuses)) return;
+  wire::ClientCounters client_counters;
+  client_counters.complaints.failing_puts = {member.node.epoch};
+  master_->queue_counters(std::move(client_counters), false);
+}
+
+void ClusterMap::note_load(Member& member, const GetOutcome& outcome) {
+  if (!member.failed_loads.add(outcome.statuses, outcome.left_on_ssd)) return;
+  wire::ClientCounters client_counters;
+  client_counters.complaints.failing_loads = {member.node.epoch};
+  master_->queue_counters(std::move(client_counters), false);
+}
+
 std::string ClusterMap::last_error(Member& member) {
   const std::lock_guard lock(member.mutex);
   return member.client == nullptr ? "" : member.client->session().last_error();

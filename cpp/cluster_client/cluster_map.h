@@ -20,6 +20,7 @@
 #include <unordered_map>
 #include <vector>
 
+#include "cluster_client/failure_history.h"
 #include "cluster_client/removal.h"
 #include "cluster_client/speeds.h"
 #include "node_client/node_client.h"
@@ -44,6 +45,7 @@ class ClusterMap {
     std::atomic<bool> keeps{false}, fenced{false};
     std::atomic<uint32_t> busy{0};  // `busy` counts this client's running calls to the node.
     Speed puts, gets;
+    FailureHistory failed_puts, failed_loads;
     std::atomic<bool> mapped{false};  // If set, the last call to the node used shared memory.
     std::mutex mutex;
     // The client is created on first use. `mutex` guards the pointer.
@@ -72,6 +74,9 @@ class ClusterMap {
   // does the transfer. It returns the actual byte count, or 0 to discard the measurement.
   void timed(Member& member, NodeClient& client, Direction direction, uint64_t bytes,
              const std::function<uint64_t()>& call);
+  // These methods record a call's result, and tell the master if such calls to the node keep failing.
+  void note_put(Member& member, std::span<const Status> statuses);
+  void note_load(Member& member, const GetOutcome& outcome);
   using MemberPtr = std::shared_ptr<Member>;
   using Members = std::vector<MemberPtr>;
   // A Run is a sequence of consecutive blocks that are stored on the same nodes.
@@ -100,6 +105,7 @@ class ClusterMap {
 
   // ---- members
   NodeSession& master() const { return *master_; }
+  Window& window() const { return copier_->window(); }
   Members members() const;
   // Returns the node with this number, or null if there is none.
   MemberPtr member(uint32_t number) const;

@@ -59,8 +59,9 @@ std::span<LeasePiece> pieces_of(LeaseBatch& leases) {
 }
 
 // Calls work(i) for each of `count` nodes, concurrently if `parallel` is set.
-void at_nodes(size_t count, bool parallel, const std::function<void(size_t)>& work) {
-  if (parallel && count > 1) return ClusterMap::fan_out(count, work);
+void at_nodes(Window& window, size_t count, bool parallel,
+              const std::function<void(size_t)>& work) {
+  if (parallel && count > 1) return window.for_each(count, work);
   for (size_t i = 0; i < count; ++i) work(i);
 }
 
@@ -101,12 +102,13 @@ GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range
   GetOutcome outcome = GetOutcome::all(keys.size(), Status::kMiss);
   std::vector<Members> failed(keys.size());
   const bool parallel = total_bytes(blocks) >= kParallelBytes;
+  const auto near = limits.sharing.readers > 1 ? local_node(6) : nullptr;
   for (Sources sources = sources_from_cache(keys);;
        sources = sources_from_master(keys, sources.left, failed, limits)) {
     const std::vector<std::pair<MemberPtr, std::vector<size_t>>> shares(
         std::move_iterator(sources.by_node.begin()), std::move_iterator(sources.by_node.end()));
     std::vector<GetOutcome> got(shares.size());
-    at_nodes(shares.size(), parallel, [&](size_t i) {
+    at_nodes(map_.window(), shares.size(), parallel, [&](size_t i) {
       const auto& [member, items] = shares[i];
       const CallLimits own =
           share_of_time(limits, sources.others || (!parallel && i + 1 < shares.size()));
@@ -116,9 +118,11 @@ GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range
       if (client == nullptr) return;
       const Memories into = pick(std::span(blocks), items);
       map_.timed(*member, *client, &ClusterMap::Member::gets, total_bytes(into), [&] {
-        got[i] = client->get(pick(keys, items), into, range, own);
+        got[i] = client->get(pick(keys, items), into, range, own,
+                             client->session().shares_memory() ? nullptr : near.get());
         return bytes_timed(got[i], into);
       });
+      map_.note_load(*member, got[i]);
     });
     for (size_t at = 0; at < shares.size(); ++at) {
       const auto& [member, items] = shares[at];
@@ -252,7 +256,7 @@ GetOutcome ClusterReader::read(LeaseBatch& leases, size_t first, const Memories&
       wanted.push_back(&piece);
   }
   std::mutex merging;
-  at_nodes(wanted.size(), total_bytes(blocks) >= kParallelBytes, [&](size_t i) {
+  at_nodes(map_.window(), wanted.size(), total_bytes(blocks) >= kParallelBytes, [&](size_t i) {
     const LeasePiece& piece = *wanted[i];
     const size_t from = std::max(first, piece.first);
     const size_t end = std::min(first + blocks.size(), piece.first + piece.leases->items.size());
@@ -268,6 +272,7 @@ GetOutcome ClusterReader::read(LeaseBatch& leases, size_t first, const Memories&
     } else {
       map_.timed(*piece.member, *piece.client, &ClusterMap::Member::gets, total_bytes(into),
                  read_part);
+      map_.note_load(*piece.member, part);
     }
     const std::lock_guard lock(merging);
     outcome.merge(from - first, part);
@@ -303,11 +308,17 @@ Released ClusterReader::release(LeaseBatch& leases) {
   return released;
 }
 
-bool ClusterReader::has_local_node() {
-  return std::ranges::any_of(map_.members(), [&](const MemberPtr& member) {
-    const auto client = map_.is_local(*member) ? map_.client_of(*member) : nullptr;
-    return client != nullptr && client->session().shares_memory();
-  });
+std::shared_ptr<NodeClient> ClusterReader::local_node(uint16_t wire_version_min) {
+  Members members = map_.members();
+  std::erase_if(members, [&](const MemberPtr& member) { return !map_.is_local(*member); });
+  std::ranges::sort(members, {}, [](const MemberPtr& member) { return member->node.epoch; });
+  for (const MemberPtr& member : members) {
+    auto client = map_.client_of(*member);
+    if (client != nullptr && client->session().shares_memory() &&
+        client->session().wire_version() >= wire_version_min)
+      return client;
+  }
+  return nullptr;
 }
 
 // Lets the caller read the leased blocks in place, through shared memory.
@@ -317,7 +328,8 @@ bool ClusterReader::make_view(LeaseBatch& leases) {
     if (piece.client->session().shares_memory()) return piece.client->make_view(*piece.leases);
     // A client with a local node expects a view of every block. These blocks are not in shared
     // memory, so fetch a private copy to serve as the view.
-    return !piece.fetched.empty() || (has_local_node() && fetch(*this, leases, piece, deadline));
+    return !piece.fetched.empty() ||
+           (local_node(1) != nullptr && fetch(*this, leases, piece, deadline));
   });
 }
 

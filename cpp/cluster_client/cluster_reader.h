@@ -40,7 +40,8 @@ class ClusterReader {
   // Returns the node (null if there is none) and how many consecutive keys to request from it.
   std::pair<MemberPtr, size_t> located_holder(Keys keys, const Members& failed);
   void fail_over(Keys keys, const Memories& blocks, const CallLimits& limits, GetOutcome* outcome);
-  bool has_local_node();
+  // Returns a node whose memory this client shares, or null. All clients of a host get the same one.
+  std::shared_ptr<NodeClient> local_node(uint16_t wire_version_min);
 
   ClusterMap& map_;
 };

@@ -40,6 +40,7 @@ struct ClusterGrants : GrantBatch {
   }
   // `home` is the node that granted the slots, or null if all blocks are already stored.
   std::shared_ptr<NodeClient> home;
+  ClusterMap::MemberPtr home_member;
   std::shared_ptr<GrantBatch> home_grants;
   // `granted` holds the indices of the put's new blocks. Only those blocks are sent to the node.
   std::vector<size_t> granted;
@@ -47,9 +48,15 @@ struct ClusterGrants : GrantBatch {
 
 // Merges one node's result into the put's outcome. A block counts as stored once its first replica
 // is written, even if later replicas fail.
-void merge_node_outcome(const PutPlacement::Step& step, const std::string& node,
+void merge_node_outcome(const PutPlacement::Step& step, const std::string& node, bool are_names,
                         const PutOutcome& here, PutOutcome* whole) {
   whole->visible = whole->visible && here.visible;
+  // A name that any node has stored replaces the older value (master/named_put_relay.h), so the put
+  // must not say that it has kept that value.
+  for (size_t i = 0; are_names && i < here.statuses.size(); ++i) {
+    Status& status = whole->statuses[step.items[i]];
+    if (status == Status::kExists && here.statuses[i] == Status::kOk) status = Status::kOk;
+  }
   if (!step.is_first_copy) return;
   for (size_t i = 0; i < here.statuses.size(); ++i)
     whole->statuses[step.items[i]] = here.statuses[i];
@@ -81,6 +88,7 @@ PutOutcome ClusterWriter::put(const PutRequest& request, const Memories& blocks,
                  ? bytes
                  : 0;
     });
+    map_.note_put(*member, here.statuses);
     if (here.load.known) member->set_load(here.load);
     for (size_t i = 0; i < items.size(); ++i) {
       if (is_held(here.statuses[i]))
@@ -167,7 +175,7 @@ bool ClusterWriter::store_new(Put& put, std::vector<size_t> items) {
     if (!here) continue;
     if (!request.is_confirmed()) return false;
     placement.on_result(*step, here->statuses);
-    merge_node_outcome(*step, member->node.address, *here, &outcome);
+    merge_node_outcome(*step, member->node.address, !request.texts.empty(), *here, &outcome);
     if (here->stale || early_end(put.limits) != Status::kOk) break;
   }
   outcome.replicas = std::min(outcome.replicas, placement.replicas());
@@ -353,9 +361,10 @@ std::shared_ptr<GrantBatch> ClusterWriter::reserve(const PutRequest& request,
                                                    const CallLimits& limits) {
   map_.require_known(map_.wait_of(limits), "nothing was reserved");
   const auto grants = std::make_shared<ClusterGrants>();
-  const auto send = [&](const MemberPtr&, NodeClient& client, const PutRequest& part,
+  const auto send = [&](const MemberPtr& member, NodeClient& client, const PutRequest& part,
                         std::span<const size_t> items, const CallLimits& own) {
     grants->home = client.shared_from_this();
+    grants->home_member = member;
     grants->home_grants = client.reserve(part, own);
     grants->granted.assign(items.begin(), items.end());
     // A full node is not a failure here, because the caller can wait for space with reserve_more().
@@ -402,6 +411,7 @@ PutOutcome ClusterWriter::commit(GrantBatch& batch, size_t end, Status otherwise
   if (grants.home != nullptr) {
     const auto before = std::ranges::lower_bound(grants.granted, end) - grants.granted.begin();
     outcome = grants.home->commit(*grants.home_grants, static_cast<size_t>(before), otherwise);
+    map_.note_put(*grants.home_member, outcome.statuses);
     for (size_t i = 0; i < grants.granted.size(); ++i) {
       grants.statuses[grants.granted[i]] = outcome.statuses[i];
       if (is_held(outcome.statuses[i])) stored.push_back(grants.items[grants.granted[i]].key);

@@ -379,23 +379,25 @@ std::vector<PathReport> NetworkPaths::report() const {
 
 // ---- slices ------------------------------------------------------------------------------------
 
-Slicer::Slicer(const NetworkPaths& paths, Flow flow, std::vector<size_t> worker_paths, size_t items,
-               uint64_t bytes)
-    : paths_(paths),
+Slicer::Slicer(std::shared_ptr<const NetworkPaths> paths, Flow flow,
+               std::vector<size_t> worker_paths, size_t items, uint64_t bytes,
+               uint64_t slice_bytes_max)
+    : paths_(std::move(paths)),
       flow_(flow),
       items_(items),
       item_bytes_(static_cast<double>(bytes) / static_cast<double>(items)),
+      slice_bytes_max_(static_cast<double>(slice_bytes_max)),
       worker_paths_(worker_paths.begin(), worker_paths.end()) {}
 
-Slicer::Slice Slicer::next(size_t worker) {
+Slice Slicer::next(size_t worker) {
   const std::lock_guard lock(mutex_);
   const std::optional<size_t> path = std::exchange(worker_paths_[worker], std::nullopt);
   if (!path || num_assigned_ == items_) return {};
-  const double rate = paths_.rate(*path, flow_);
+  const double rate = paths_->rate(*path, flow_);
   double workers = 1, all = rate, fastest = rate;
   for (const std::optional<size_t>& other : worker_paths_) {
     if (!other) continue;
-    const double theirs = paths_.rate(*other, flow_);
+    const double theirs = paths_->rate(*other, flow_);
     workers += 1;
     all += theirs == 0 ? rate : theirs;
     fastest = std::max(fastest, theirs);
@@ -409,9 +411,10 @@ Slicer::Slice Slicer::next(size_t worker) {
     if (2 * rate < fastest && 2 * share < item_bytes_) return {};
     bytes = std::min(share > kLastSliceBytes ? share / 2 : share, rate * kSliceTime);
   }
-  if (workers > 1 && !paths_.up(*path)) return {};
-  const auto count = static_cast<size_t>(std::max(1.0, std::round(bytes / item_bytes_)));
-  const Slice slice{num_assigned_, std::min(count, items_ - num_assigned_)};
+  if (workers > 1 && !paths_->up(*path)) return {};
+  const auto count = static_cast<size_t>(
+      std::max(1.0, std::min(std::round(bytes / item_bytes_), slice_bytes_max_ / item_bytes_)));
+  const Slice slice{num_assigned_, std::min(count, items_ - num_assigned_), path};
   num_assigned_ += slice.count;
   worker_paths_[worker] = path;
   return slice;

@@ -21,7 +21,7 @@
 
 #include "connection/link.h"
 #include "connection/nic_choice.h"
-#include "transfer/transport.h"
+#include "transfer/slices.h"
 
 namespace kvstore {
 
@@ -139,19 +139,16 @@ class NetworkPaths {
 class Slicer {
  public:
   // `worker_paths` gives the path that each worker uses.
-  Slicer(const NetworkPaths& paths, Flow flow, std::vector<size_t> worker_paths, size_t items,
-         uint64_t bytes);
-  struct Slice {
-    size_t first = 0, count = 0;
-  };
+  Slicer(std::shared_ptr<const NetworkPaths> paths, Flow flow, std::vector<size_t> worker_paths,
+         size_t items, uint64_t bytes, uint64_t slice_bytes_max);
   // Returns the blocks that the worker should transfer next. An empty result tells it to stop.
   Slice next(size_t worker);
 
  private:
-  const NetworkPaths& paths_;
+  const std::shared_ptr<const NetworkPaths> paths_;
   const Flow flow_;
   const size_t items_;
-  const double item_bytes_;
+  const double item_bytes_, slice_bytes_max_;
   std::mutex mutex_;
   // mutex_ guards the members below.
   std::vector<std::optional<size_t>> worker_paths_;  // A finished worker's path is nullopt.

@@ -428,20 +428,24 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
   };
   bool tried_again = false;
   std::unique_lock lock(mutex_);
+  ConnectionPool::Turn turn(pool_, changed_);
   while (true) {
     const bool silent = health_.is_silent();
     if (silent && health_.state(monotonic_now()) == Health::State::kCircuitOpen) {
       *failed = Io::kLost;
       return {};
     }
-    if (auto link = silent ? nullptr : pool_.take_idle(current_.paths.get(), path, check)) {
+    const bool may_take = !silent && turn.has_come();
+    if (auto link = may_take ? pool_.take_idle(current_.paths.get(), path, check) : nullptr) {
       pool_.begin_use();
       return watched({std::move(link), incarnation_.load(), current_.paths});
     }
+    const size_t num_idle = pool_.num_idle();
     if (over(wait, lock, failed)) return {};
     // If the node is unresponsive, callers wait for the maintenance thread to probe it. The
     // maintenance thread cannot wait for itself, so it runs the probe here.
     if (health_.is_silent() && maintenance_thread_.load() == std::this_thread::get_id()) {
+      turn.leave();
       lock.unlock();
       if (!probe()) {
         *failed = Io::kTimedOut;
@@ -450,10 +454,14 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
       lock.lock();
       continue;
     }
-    if (health_.is_silent() || pool_.is_exhausted()) {
+    if (health_.is_silent() || !turn.has_come()) {
+      turn.queue_up();
       changed_.wait_until(lock, slice_end(wait));
       continue;
     }
+    // over() has released the lock, so an idle connection may have become available.
+    if (!may_take || pool_.num_idle() > num_idle) continue;
+    turn.leave();
     pool_.begin_use();
     lock.unlock();
     Failure failure;
@@ -463,6 +471,7 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
     if (connection) return watched(std::move(connection));
     pool_.end_use();
     changed_.notify_all();
+    if (failure.is_refusal(wire::Why::kTooMany) && pool_.narrow()) continue;
     // If the node no longer knows this session, open a new one and retry once.
     if (!failure.is_refusal(wire::Why::kSession) || std::exchange(tried_again, true)) return {};
     control_.reset();

@@ -36,7 +36,8 @@ struct ClientOptions {
   std::shared_ptr<SaltedNamespace> salted;
   uint64_t part_bytes = 0;
   PathKind path = PathKind::kAuto;
-  unsigned connections = 4;  // One large batch uses up to this many connections.
+  // One large transfer uses up to this many connections to a node. Zero chooses by the CPUs.
+  unsigned connections = 0;
   Nanos timeout = 1'000 * kMillisecond;
   // `locate` is the timeout of a prefix lookup. It is short, because the engine's scheduler waits
   // for the answer.

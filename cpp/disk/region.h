@@ -92,7 +92,8 @@ struct DiskRegion {
   uint64_t generation = 0;  // `generation` increases each time the region is reused for new blocks.
   // `written_generation` is the value that `generation` had at the region's last successful write.
   uint64_t written_generation = 0;
-  uint32_t live = 0;  // `live` counts the region's readable blocks.
+  uint64_t damaged_in = 0;  // A block last failed its checksum in this spell of damage.
+  uint32_t live = 0;        // `live` counts the region's readable blocks.
   std::vector<DiskPlace> places;
   // `tails` holds the checksums and string keys of all blocks in the region. A separate allocation
   // per block would be much slower, because malloc would grow the heap in 4 KiB steps.

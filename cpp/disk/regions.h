@@ -191,6 +191,7 @@ class Regions {
   using Requests = std::vector<DiskRequest>;
   void start(Requests requests);
   void count_read(uint64_t bytes, int error);
+  void count_checksum(DiskRef ref, bool is_right);
 
   // ---- eviction and removal
   // Erases a block and returns its length, or 0 if it was already gone. The deletion is added to
@@ -346,6 +347,12 @@ class Regions {
   const bool journal_;
   std::atomic<bool> on_{true};
   std::atomic<Stamp> next_victim_{0};
+  // `distrust_` rises with each wrong checksum, and falls with each right one. It is written under
+  // mutex_, and read without it. A *spell* of damage lasts until it is zero again.
+  std::atomic<unsigned> distrust_{0};
+  uint64_t spell_ = 0;
+  unsigned regions_in_spell_ = 0;
+  bool given_up_ = false;
   // `previous_layout_` is the disk's layout before the restart. Only begin_restore() modifies it.
   RegionLayout previous_layout_;
 

@@ -12,6 +12,10 @@ namespace {
 
 // A disk is taken offline after 4 reads in a row have failed.
 constexpr unsigned kFailedReadsMax = 4;
+// Two right checksums make up for a wrong one, so distrust grows if over a third are wrong. One local
+// fault damages many neighbouring blocks, so the damage must also have reached many regions.
+constexpr unsigned kWrongWeight = 2, kDistrustLimit = 24, kDistrustMax = 64,
+                   kDamagedRegionsMin = 12;
 
 }  // namespace
 
@@ -40,6 +44,23 @@ void Regions::count_read(uint64_t bytes, int error) {
   }
 }
 
+// A disk that returns wrong bytes would pass every probe, so it stays offline until the next start.
+void Regions::count_checksum(DiskRef ref, bool is_right) {
+  if (is_right && distrust_.load(std::memory_order_relaxed) == 0) return;
+  const std::lock_guard lock(mutex_);
+  const unsigned before = distrust_.load();
+  if (is_right) return distrust_.store(before - std::min(before, 1U));
+  if (before == 0) {
+    ++spell_;
+    regions_in_spell_ = 0;
+  }
+  if (std::exchange(regions_[ref.region].damaged_in, spell_) != spell_) ++regions_in_spell_;
+  distrust_.store(std::min(before + kWrongWeight, kDistrustMax));
+  if (distrust_.load() >= kDistrustLimit && regions_in_spell_ >= kDamagedRegionsMin &&
+      !std::exchange(given_up_, true))
+    turn_off("its blocks keep failing their checksums, so it stays off until the next start");
+}
+
 void Regions::journal_failed() {
   const std::lock_guard lock(mutex_);
   if (!std::exchange(journal_fails_, true)) turn_off("the journal has not been written");
@@ -58,6 +79,7 @@ void Regions::look_after() {
     if (on() && disk_hangs) turn_off("the disk does not answer");
     if (on() && journal_hangs()) turn_off("the journal has not been written in time");
     if (on() || held_back_ || disk_hangs || journal_hangs() || journal_fails_ || probing_) return;
+    if (given_up_) return;
   }
   auto memory = common_->memories->take(kDiskAlign);
   const auto bytes = memory->bytes().first(kDiskAlign);
@@ -78,7 +100,7 @@ void Regions::look_after() {
 void Regions::probed(int error) {
   const std::lock_guard lock(mutex_);
   probing_ = false;
-  if (error != 0 || on() || held_back_) return;
+  if (error != 0 || on() || held_back_ || given_up_) return;
   turn_on();
   log_messages_.emplace_back("ssd on again");
 }

@@ -69,6 +69,7 @@ void Prompts::feed(Plan& plan, size_t work_max,
     queue_.pop_front();
     num_keys_.fetch_sub(prompt.keys.size(), std::memory_order_relaxed);
     lock.unlock();
+    last_fed_at_ = time;
     work += prompt.keys.size() * work_for(prompt.keys.front());
     if (prompt.extends) {
       plan.extended(prompt.keys);

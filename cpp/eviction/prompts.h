@@ -43,6 +43,8 @@ class Prompts {
   // the units of work_for().
   void feed(Plan& plan, size_t work_max,
             const std::function<Plan::Tenant(const std::string&)>& tenant);
+  // Returns when the prompt arrived that feed() has passed on last. Only feed()'s thread may ask.
+  Nanos last_fed_at() const { return last_fed_at_; }
 
  private:
   struct Queued {
@@ -52,6 +54,7 @@ class Prompts {
   std::mutex mutex_;
   std::deque<Queued> queue_;         // Guarded by mutex_.
   std::atomic<size_t> num_keys_{0};  // The count is written under mutex_ and read without it.
+  Nanos last_fed_at_ = 0;
 };
 
 }  // namespace kvstore

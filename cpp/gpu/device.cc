@@ -67,12 +67,14 @@ bool read_settings(GpuPaths* paths, std::string* error) {
   uint64_t sms = paths->sms, mib = UINT64_MAX;
   uint64_t checkers = paths->checkers, budget_mib = paths->pin_budget_bytes >> 20;
   if (!read_number("KVSTORE_GPU_SMS", 1, kSmsMax, &sms, error) ||
-      !read_number("KVSTORE_GPU_CHECK_THREADS", 1, kCheckersMax, &checkers, error) ||
+      !read_number("KVSTORE_GPU_CHECK_THREADS", 0, kCheckersMax, &checkers, error) ||
       !read_number("KVSTORE_GPU_PIN_BUDGET_MIB", 0, kMibMax, &budget_mib, error) ||
       !read_number("KVSTORE_GPU_PIN_MIB", 0, kMibMax, &mib, error))
     return false;
   paths->sms = static_cast<unsigned>(sms);
-  paths->checkers = static_cast<unsigned>(checkers);
+  // Saves and remote loads always need their checksums, so they keep the default threads.
+  paths->checks_local_loads = checkers > 0;
+  if (checkers > 0) paths->checkers = static_cast<unsigned>(checkers);
   paths->pin_budget_bytes = budget_mib << 20;
   if (mib != UINT64_MAX) paths->pin_bytes_max = mib << 20;
   const std::string_view path = setting("KVSTORE_GPU_PATH");
@@ -148,6 +150,7 @@ Device::Device(const CudaDriver& driver, int number, void* context)
 
 Device::~Device() {
   idle_.clear();
+  idle_for_saves_.clear();
   test_memory_.reset();
   driver_.release_context(number_);
 }
@@ -263,22 +266,22 @@ bool Device::flush_rdma_writes(std::string* error) const {
                         "flush GPUDirect RDMA writes", error);
 }
 
-std::unique_ptr<DeviceStream> Device::take_stream(std::string* error) const {
+std::unique_ptr<DeviceStream> Device::take_stream(std::string* error, bool stages_save) const {
   if (!prepare(error)) return nullptr;
   {
     const std::lock_guard lock(mutex_);
-    if (!idle_.empty()) {
-      auto stream = std::move(idle_.back());
-      idle_.pop_back();
+    if (auto& idle = stages_save ? idle_for_saves_ : idle_; !idle.empty()) {
+      auto stream = std::move(idle.back());
+      idle.pop_back();
       return stream;
     }
   }
   return DeviceStream::open(*this, paths_, error);
 }
 
-void Device::give_stream(std::unique_ptr<DeviceStream> stream) const {
+void Device::give_stream(std::unique_ptr<DeviceStream> stream, bool stages_save) const {
   const std::lock_guard lock(mutex_);
-  idle_.push_back(std::move(stream));
+  (stages_save ? idle_for_saves_ : idle_).push_back(std::move(stream));
 }
 
 Copier& Device::checkers() const {

@@ -108,6 +108,7 @@ struct GpuPaths {
   bool pins = false;
   unsigned sms = 8;       // A kernel launch uses at most this many SMs.
   unsigned checkers = 1;  // `checkers` is the number of CPU threads that compute checksums.
+  bool checks_local_loads = true;  // If false, the CPU does not verify loads from a pinned pool.
   // `pin_bytes_max` limits how much of each node's DRAM is page-locked for GPU copies.
   std::optional<uint64_t> pin_bytes_max;
   // Pinned host memory needs page tables on the GPU. `pin_budget_bytes` limits their total size.
@@ -174,8 +175,9 @@ class Device {
 
   // Takes a CUDA stream from a pool, or returns null and sets `error`. Return it with
   // give_stream(). Streams are pooled because their pinned buffers are slow to allocate and free.
-  std::unique_ptr<DeviceStream> take_stream(std::string* error) const;
-  void give_stream(std::unique_ptr<DeviceStream> stream) const;
+  // A staged save needs far larger buffers than the many slices of loads, so it has its own pool.
+  std::unique_ptr<DeviceStream> take_stream(std::string* error, bool stages_save = false) const;
+  void give_stream(std::unique_ptr<DeviceStream> stream, bool stages_save) const;
   // Returns the thread pool that checksums this GPU's transfers. One core cannot keep up with PCIe.
   Copier& checkers() const;
   std::atomic<uint32_t>& calls_running() const { return calls_running_; }
@@ -198,7 +200,7 @@ class Device {
 
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
-  mutable std::vector<std::unique_ptr<DeviceStream>> idle_;
+  mutable std::vector<std::unique_ptr<DeviceStream>> idle_, idle_for_saves_;
   mutable std::unique_ptr<Copier> checkers_;
 };
 

@@ -87,15 +87,16 @@ inline GpuCall* gpu_of(std::span<const BlockMemory> blocks) {
 // GpuCall. The destructor waits until no copy is in flight.
 class CallStream {
  public:
-  explicit CallStream(GpuCall& call) : call_(call), current_(call.device()) {
-    if (!call.failed()) stream_ = call.device().take_stream(&error_);
+  explicit CallStream(GpuCall& call, bool stages_save = false)
+      : call_(call), stages_save_(stages_save), current_(call.device()) {
+    if (!call.failed()) stream_ = call.device().take_stream(&error_, stages_save);
     record_result(stream_ != nullptr);
     // Pause the background pinning of host memory while this transfer runs. A transfer that is
     // merely queued should not delay the pinning.
     call.device().calls_running().fetch_add(1);
   }
   ~CallStream() {
-    if (wait()) call_.device().give_stream(std::move(stream_));
+    if (wait()) call_.device().give_stream(std::move(stream_), stages_save_);
     call_.device().calls_running().fetch_sub(1);
   }
   CallStream(const CallStream&) = delete;
@@ -123,6 +124,7 @@ class CallStream {
   }
 
   GpuCall& call_;
+  const bool stages_save_;
   const Device::Current current_;
   std::string error_;
   bool ok_ = true;

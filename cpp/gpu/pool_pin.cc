@@ -50,6 +50,24 @@ std::string ms_between(Nanos from, Nanos to) {
   return std::to_string((to - from) / kMillisecond) + " ms";
 }
 
+// Warns at once if the budget will not pin the first `wanted` bytes of the pool. A pool that grows
+// reaches the budget only after hours, so a short trial would look faster than production.
+void warn_of_budget(const Device& device, uint64_t wanted, uint64_t pool_bytes) {
+  constexpr uint64_t kBytesPerTableByte = 512;  // A page of 4 KiB has an entry of 8 bytes.
+  const uint64_t budget = device.paths().pin_budget_bytes, spent = device.pin_cost_bytes().load();
+  const uint64_t covered =
+      (budget - std::min(budget, spent + kChunkCostBytesMax / 2)) * kBytesPerTableByte;
+  if (covered >= wanted) return;
+  const uint64_t needed = spent + wanted / kBytesPerTableByte + 2 * kChunkCostBytesMax;
+  add_notice("warning",
+             "the GPU's budget will pin about " + std::to_string(100 * covered / pool_bytes) +
+                 "% of the pool's " + in_mib(pool_bytes) +
+                 " MiB, and the CPU will copy the blocks in the rest; to pin all, set "
+                 "KVSTORE_GPU_PIN_BUDGET_MIB=" +
+                 in_mib(needed) +
+                 " and leave that much of each GPU free (vLLM: --gpu-memory-utilization)");
+}
+
 // Returns how long to pause after pinning or unpinning a chunk. `began` is the operation's start
 // time.
 std::chrono::nanoseconds pause_after(Nanos began) {
@@ -143,6 +161,8 @@ void PoolPin::start(const Device& device, std::span<uint8_t> pool,
   std::unique_ptr<Worker> worker(new Worker{device, pool, std::move(backed)});
   worker->why_stopped = device.paths().why_unpinned;
   if (device.paths().direct() && device.paths().pins) {
+    const uint64_t limit = device.paths().pin_bytes_max.value_or(UINT64_MAX);
+    warn_of_budget(device, std::min<uint64_t>(pool.size(), limit), pool.size());
     worker->set_pinning(true);
     worker->thread = std::thread([this, own = worker.get()] {
       run(*own);

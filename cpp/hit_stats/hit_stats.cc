@@ -49,6 +49,36 @@ wire::RecentHitStats recent_of(const HitStats::Space& space, Nanos now) {
   return {};
 }
 
+// Returns the namespace's counts at `time`, as closely as its marks tell.
+wire::RecentHitStats counts_at(const HitStats::Space& space, Nanos time) {
+  const auto at =
+      std::ranges::find_if(space.marks, [&](const auto& one) { return one.first >= time; });
+  return at == space.marks.end() ? counts_of(space) : at->second;
+}
+
+// Adds the marks of `space` to those of `sum`, so that its recent traffic stays recent there.
+// REQUIRES: the counts of `space`, whose blocks have this many tokens, are not yet in `sum`.
+void merge_marks(HitStats::Space& sum, const HitStats::Space& space, uint64_t tokens, Nanos now) {
+  std::vector<Nanos> times;
+  times.reserve(sum.marks.size() + space.marks.size());
+  for (const auto& [time, then] : sum.marks) times.push_back(time);
+  for (const auto& [time, then] : space.marks) times.push_back(time);
+  std::ranges::sort(times);
+  decltype(sum.marks) marks;
+  for (const Nanos time : times) {
+    if (now - time > timing.master.recent_period ||
+        (!marks.empty() &&
+         time - marks.back().first < timing.master.recent_period / kMarksInPeriod))
+      continue;
+    wire::RecentHitStats& both = marks.emplace_back(time, counts_at(sum, time)).second;
+    const wire::RecentHitStats own = counts_at(space, time);
+    both.prompt_tokens.add(own.prompt_tokens);
+    both.matched += own.matched * tokens;
+    both.found += own.found * tokens;
+  }
+  sum.marks = std::move(marks);
+}
+
 }  // namespace
 
 std::shared_ptr<HitStats::Space> HitStats::open(const std::string& digest,
@@ -73,16 +103,26 @@ void HitStats::end_idle(const std::function<bool(const std::string&)>& has_block
     Space& space = *row.second;
     const bool is_alive = row.second.use_count() > 1 ||
                           space.digest == wire::kDeletedNamespacesId || has_blocks(space.digest) ||
-                          spaces_.contains(wire::described_namespace_id(space.record));
+                          describes_live_space(space);
     space.idle_since = is_alive ? kNever : std::min(space.idle_since, now);
     if (is_alive || now - space.idle_since < idle_for) return false;
-    add_to_ended(space);
+    add_to_ended(space, now);
     return true;
   });
 }
 
+// Returns true if `space` holds the engine settings of a namespace that still exists. A salted
+// namespace that a tenant's token has opened is listed under another id than its engine knows.
+bool HitStats::describes_live_space(const Space& space) const {
+  wire::Hello described;
+  described.digest = wire::described_namespace_id(space.record);
+  described.tenant = space.label.tenant;
+  return !described.digest.empty() &&
+         (spaces_.contains(described.digest) || spaces_.contains(wire::digest_of(described)));
+}
+
 // Adds an expired namespace's hits and misses to the total for all expired namespaces.
-void HitStats::add_to_ended(const Space& space) {
+void HitStats::add_to_ended(const Space& space, Nanos now) {
   if (counts_of(space).matched == 0 && space.prompt_tokens == wire::PromptTokens{}) return;
   const wire::MatchCount blocks = blocks_of(space);
   ended_blocks_.requested += blocks.requested;
@@ -91,6 +131,7 @@ void HitStats::add_to_ended(const Space& space) {
   if (sum == nullptr) sum = std::make_shared<Space>(wire::kDeletedNamespacesId);
   // Namespaces have different block sizes, so convert the counts to tokens before adding them up.
   const uint64_t tokens = std::max(1U, space.block_tokens.load());
+  merge_marks(*sum, space, tokens, now);
   sum->dram_hits += space.dram_hits * tokens;
   sum->ssd_hits += space.ssd_hits * tokens;
   for (size_t i = 0; i < kNumCauses; ++i) sum->missed[i] += space.missed[i] * tokens;
@@ -208,6 +249,10 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
     if (!known) return why;
     why.cause = known->cause;
     why.ago = std::max<Nanos>(0, now - known->when);
+  }
+  if (why.cause == Cause::kNodeAway && holdings_.is_cleared_since_away(space.digest)) {
+    why.cause = Cause::kCleared;
+    why.ago = -1;
   }
   // Find the first block of the prompt that was never stored. A binary search works, because
   // engines store a prompt's blocks in order.

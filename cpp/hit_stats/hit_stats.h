@@ -87,7 +87,9 @@ class HitStats {
   void count_blocks(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now);
   // Takes a snapshot of the counters if one is due. Call this before updating the counters.
   void mark(Space& space, Nanos now);
-  void add_to_ended(const Space& space);  // REQUIRES: mutex_ is held.
+  // REQUIRES: mutex_ is held for the next two methods.
+  bool describes_live_space(const Space& space) const;
+  void add_to_ended(const Space& space, Nanos now);
   // Counts a lookup that a client has reported. Returns the number of blocks that the client missed
   // only because it could not reach their node.
   size_t count_lookup(Space& space, Keys keys, size_t hits, bool cut_off, Nanos now);

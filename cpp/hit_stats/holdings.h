@@ -3,6 +3,7 @@
 #pragma once
 
 #include <span>
+#include <string>
 
 #include "policy/policy.h"
 
@@ -27,6 +28,8 @@ class Holdings {
   // Returns true if the block is unavailable because its nodes are down or have left the cluster.
   // With tensor parallelism, one unavailable shard makes the whole block unavailable.
   virtual bool is_away(const BlockKey&) const { return false; }
+  // Returns true if a clear has ended all blocks that such nodes have of this namespace.
+  virtual bool is_cleared_since_away(const std::string& /*digest*/) const { return false; }
 };
 
 }  // namespace kvstore

@@ -1,6 +1,6 @@
 // ClientComplaints collects the problems that clients have recently reported: unreachable nodes,
-// and failed attempts to remove blocks. The master only shows these to operators, and never acts on
-// them.
+// nodes at which puts or loads fail, and failed attempts to remove blocks. The master only shows these
+// to operators, and never acts on them.
 // All methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once
 
@@ -20,6 +20,8 @@ class ClientComplaints {
     const std::lock_guard lock(mutex_);
     note(&unreachable_, said.unreachable, now);
     note(&blocking_, said.blocking, now);
+    note(&failing_puts_, said.failing_puts, now);
+    note(&failing_loads_, said.failing_loads, now);
     if (said.failed_removals == 0) return;
     if (now >= failing_until_) failed_lately_ = 0;
     failing_until_ = now + timing.master.complaint_ttl;
@@ -27,15 +29,18 @@ class ClientComplaints {
     failed_ += said.failed_removals;
   }
   // Call this when the master loses contact with a node. The fault is then not in the clients'
-  // network, so their complaints that the node is unreachable are dropped.
+  // network, so their complaints about their calls to the node are dropped.
   void on_silence(uint64_t epoch) {
     const std::lock_guard lock(mutex_);
-    unreachable_.erase(epoch);
+    for (ByEpoch* const periods : {&unreachable_, &failing_puts_, &failing_loads_})
+      periods->erase(epoch);
   }
   wire::Complaints current(Nanos now) const {
     const std::lock_guard lock(mutex_);
-    return {lasting(unreachable_, timing.master.unreachable_after, now), lasting(blocking_, 0, now),
-            now < failing_until_ ? failed_lately_ : 0};
+    const Nanos least = timing.master.unreachable_after;
+    return {lasting(unreachable_, least, now), lasting(blocking_, 0, now),
+            now < failing_until_ ? failed_lately_ : 0, lasting(failing_puts_, least, now),
+            lasting(failing_loads_, least, now)};
   }
   // Returns the total number of failed removals that clients have reported to this master.
   uint64_t failed_removals() const {
@@ -65,7 +70,7 @@ class ClientComplaints {
 
   mutable std::mutex mutex_;
   // mutex_ guards the fields below.
-  ByEpoch unreachable_, blocking_;
+  ByEpoch unreachable_, blocking_, failing_puts_, failing_loads_;
   uint64_t failed_ = 0, failed_lately_ = 0;
   Nanos failing_until_ = 0;
 };

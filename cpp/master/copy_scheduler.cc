@@ -16,13 +16,16 @@ constexpr uint64_t kWindowKeys = 16384, kWindowBytes = uint64_t{64} << 20;
 // kQueuedKeysMax limits the number of blocks that wait to be copied from one node. The limit is
 // soft: a repair or a drain may queue more.
 constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;
-// One tick() rechecks at most this many under-replicated blocks.
-constexpr size_t kRecheckKeys = 16384;
+// After each tick(), at most kRecheckKeys under-replicated blocks are rechecked. Reports and lookups
+// wait for the members' lock, so one hold of it covers only kRecheckStepKeys of them.
+constexpr size_t kRecheckKeys = 16384, kRecheckStepKeys = 256;
 constexpr int kUsualReplicasMax = 3;
 // A drain fails after this many failed copies of the same block.
 constexpr uint8_t kDrainFailuresMax = 6;
-// A repair resumes when a node's free space has grown by 1/64 of its pool.
+// A repair resumes when a node's free space has grown by 1/64 of its pool, and has stayed free for a
+// while. In a full cluster, new puts soon take what removals free, and copies would displace blocks.
 constexpr uint64_t kNewRoomDivisor = 64;
+constexpr Nanos kNewRoomLasts = 5'000 * kMillisecond;
 
 Nanos next_backoff(Nanos backoff) {
   return std::clamp(2 * backoff, timing.master.rescan_min, timing.master.rescan_max);
@@ -51,6 +54,18 @@ void drain_again(Member& member) {
 
 bool can_pull_from(const Member& source, const Member& destination) {
   return source.state.route != wire::Route::kOwnHost || destination.host == source.host;
+}
+
+// Returns whether the node has no scan or copy running, queued or about to be tried again.
+bool has_finished_copying(const Member& member) {
+  return !member.has_copy_work(0) && member.copies.queue.failed.empty();
+}
+
+// The count of a node's under-replicated blocks is too low while a scan is due or running.
+bool may_have_short_blocks(const Member& member) {
+  const MemberCopies& copies = member.copies;
+  return copies.num_under_replicated > 0 || copies.scan_due != kNever ||
+         copies.scan.pass != MemberCopies::Pass::kNone;
 }
 
 bool is_drain_running(const Member* member) {
@@ -117,11 +132,13 @@ void CopyScheduler::note_losses(MemberCopies::Losses& losses, uint64_t reported,
 
 // A repair leaves a block short if no node has room for it. This function resumes such repairs when
 // room appears, for example after a clear.
-void CopyScheduler::note_room(Member& member) {
+void CopyScheduler::note_room(Member& member, Nanos now) {
   const uint64_t free_bytes = member.state.load.free_bytes;
   uint64_t& least = member.copies.least_free_bytes;
   least = std::min(least, free_bytes);
-  if (free_bytes - least <= member.node.capacity_bytes / kNewRoomDivisor) return;
+  if (free_bytes - least <= member.node.capacity_bytes / kNewRoomDivisor)
+    member.copies.without_new_room_at = now;
+  if (now - member.copies.without_new_room_at < kNewRoomLasts) return;
   least = free_bytes;
   for (const auto& [number, other] : members_.table())
     other->copies.needs_rescan |= other.get() != &member && other->copies.num_under_replicated > 0;
@@ -134,8 +151,7 @@ void CopyScheduler::on_destination(Member& member) {
   for (const auto& [number, other] : members_.table()) {
     if (other->drains()) {
       if (other->copies.drain.progress.stage != wire::DrainStage::kRunning) drain_again(*other);
-    } else if (other.get() == &member || other->copies.num_under_replicated > 0 ||
-               other->node.version < 4) {
+    } else if (other.get() == &member || may_have_short_blocks(*other) || other->node.version < 4) {
       // Nodes older than wire version 4 are always scanned, because the master has no other way to
       // find their under-replicated blocks.
       scan_soon(*other, true);
@@ -200,13 +216,19 @@ void CopyScheduler::tick(Nanos now) {
     if (member->is_destination() && member->state.load.free_bytes == 0)
       eviction_age_min_ = std::min(eviction_age_min_, member->state.load.eviction_age);
   }
-  std::vector<BlockKey> keys(std::min(kRecheckKeys, under_replicated_.size()));
+  rechecks_due_ = std::min(kRecheckKeys, under_replicated_.size());
+}
+
+bool CopyScheduler::recheck_some() {
+  std::vector<BlockKey> keys(std::min({kRecheckStepKeys, rechecks_due_, under_replicated_.size()}));
+  rechecks_due_ -= keys.size();
   auto next = under_replicated_.upper_bound(last_rechecked_key_.bytes);
   for (BlockKey& key : keys) {
     if (next == under_replicated_.end()) next = under_replicated_.begin();
     last_rechecked_key_ = key = {next++->first};
   }
   recheck(keys);
+  return !keys.empty() && rechecks_due_ > 0;
 }
 
 void CopyScheduler::begin_term() {
@@ -216,7 +238,7 @@ void CopyScheduler::begin_term() {
     MemberCopies& copies = member->copies;
     copies.scan = {};
     copies.queue = {};
-    copies.num_under_replicated = 0;
+    copies.num_under_replicated = copies.num_skipped = 0;
     if (member->drains()) copies.drain.progress.stage = wire::DrainStage::kRunning;
   }
   on_loss(true);
@@ -252,7 +274,7 @@ void CopyScheduler::note_progress(Member& member, const wire::CopyDelta& delta, 
   copies.hot_room_bytes = delta.hot_room_bytes;
   for (const wire::OrderDone& done : delta.done) orders_.on_done(member, done);
   note_losses(copies.losses, delta.losses, now);
-  note_room(member);
+  note_room(member, now);
   if (copies.needs_rescan && !member.drains() && pass_backoff(copies.rescan_backoff, now)) {
     copies.needs_rescan = false;
     scan_soon(member, true);
@@ -373,6 +395,24 @@ bool CopyScheduler::count_under_replicated(Member& member, const UnderReplicated
   return true;
 }
 
+void CopyScheduler::set_skipped(const BlockKey& key, bool is_skipped) {
+  const auto at = under_replicated_.find(key.bytes);
+  if (at == under_replicated_.end() ||
+      std::exchange(at->second.is_skipped, is_skipped) == is_skipped)
+    return;
+  if (Member* const owner = members_.find(at->second.owner))
+    is_skipped ? ++owner->copies.num_skipped : --owner->copies.num_skipped;
+}
+
+// Returns whether some node without the block could get it from `source`, if it were new enough.
+bool CopyScheduler::has_destination(const Member& source, const Nodes& holders) const {
+  return std::ranges::any_of(members_.table(), [&](const auto& row) {
+    const Member& other = *row.second;
+    return other.is_destination() && other.state.route != wire::Route::kOwnHost &&
+           can_pull_from(source, other) && std::ranges::count(holders, &other) == 0;
+  });
+}
+
 void CopyScheduler::recheck(std::span<const BlockKey> keys) {
   const std::vector<Replicas> all = locate(keys);
   for (size_t i = 0; i < keys.size(); ++i) {
@@ -381,6 +421,7 @@ void CopyScheduler::recheck(std::span<const BlockKey> keys) {
     Counted& counted = at->second;
     Member* const owner = members_.find(counted.owner);
     if (owner != nullptr) --owner->copies.num_under_replicated;
+    if (owner != nullptr && counted.is_skipped) --owner->copies.num_skipped;
     const auto next = std::ranges::max_element(all[i].holders, {}, [&](const Member* holder) {
       return std::tuple(holder->is_source(), !holder->drains(), holder == owner);
     });
@@ -390,6 +431,11 @@ void CopyScheduler::recheck(std::span<const BlockKey> keys) {
     }
     counted.owner = (*next)->node.number;
     ++(*next)->copies.num_under_replicated;
+    // A block that is still short when its owner has nothing left to do will not be copied. Its
+    // destination may have passed over it, or evicted the new replica at once.
+    if (*next == owner && has_finished_copying(*owner))
+      counted.is_skipped = has_destination(*owner, all[i].holders);
+    if (counted.is_skipped) ++(*next)->copies.num_skipped;
     if (*next != owner && !(*next)->drains())
       // Another node is now responsible for copying this block. Schedule a scan of that node, which
       // will find the block and queue it.
@@ -437,6 +483,7 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
     for (; is_short && replicas.count < block.replicas; ++replicas.count) {
       Member* const to =
           chooser.choose(block.key, block.bytes, now - block.used_at, replicas.holders, reaches);
+      set_skipped(block.key, to == nullptr && has_destination(source, replicas.holders));
       if (to == nullptr) break;
       orders_.add(source, *to, block);
       replicas.holders.push_back(to);
@@ -475,8 +522,13 @@ void CopyScheduler::on_order_end(const CopyOrders::Flight& flight, const wire::O
   for (const UnderReplicatedBlock& block : flight.blocks) {
     if (under_replicated_.contains(block.key.bytes)) keys.push_back(block.key);
   }
+  // Failed blocks must be queued again first, or recheck() would count them as skipped.
+  note_at_source(flight, done);
   recheck(keys);
   if (done.copied < flight.blocks.size()) rescan_other_holders(keys, flight.source);
+}
+
+void CopyScheduler::note_at_source(const CopyOrders::Flight& flight, const wire::OrderDone& done) {
   Member* const source = members_.find(flight.source);
   if (source == nullptr) return;
   MemberCopies::Queue& queue = source->copies.queue;

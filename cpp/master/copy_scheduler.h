@@ -12,7 +12,8 @@
 //   4. C fetches K. It reports the new block first, and then that the copy is done.
 //
 // There is no point in copying a block that the destination would evict immediately. If no node
-// would keep the block, it stays under-replicated until a node gains room.
+// would keep the block, it stays under-replicated until a node gains room. It then counts as
+// *skipped*, which is no health problem.
 //
 // A repair or a drain also gives a block's persistent pin to the replicas that lack it.
 //
@@ -43,6 +44,8 @@ class CopyScheduler {
   // ---- membership
   void on_event(Member& member, Members::Event event);
   void tick(Nanos now);
+  // Rechecks a few under-replicated blocks. Call it after tick(), until it returns false.
+  bool recheck_some();
   // Tracks a warm restart, in which a node keeps its blocks. While the master waits for the node to
   // return, those blocks still count as replicas.
   //
@@ -87,6 +90,7 @@ class CopyScheduler {
   struct Counted {
     NodeNumber owner = 0;
     uint8_t replicas = 0;
+    bool is_skipped = false;  // It is true if the block is too old for the nodes that lack it.
   };
 
   // ---- copy_scheduler.cc
@@ -100,7 +104,7 @@ class CopyScheduler {
   std::vector<Replicas> locate(std::span<const BlockKey> keys) const;
   void on_loss(bool repairs, bool restarts_drains = true);
   void note_losses(MemberCopies::Losses& losses, uint64_t reported, Nanos now);
-  void note_room(Member& member);
+  void note_room(Member& member, Nanos now);
   void on_destination(Member& member);
   void end_restarts(const std::function<bool(const Away&)>& ends, bool repairs);
   void note_drain(Member& member, const wire::CopyDelta& delta);
@@ -112,11 +116,14 @@ class CopyScheduler {
 
   bool count_under_replicated(Member& member, const UnderReplicatedBlock& block,
                               const Replicas& replicas);
+  void set_skipped(const BlockKey& key, bool is_skipped);
+  bool has_destination(const Member& source, const Nodes& holders) const;
   void recheck(std::span<const BlockKey> keys);
   void order_queued(Member& source, Nanos now);
   void order_pins(Member& source, const UnderReplicatedBlock& block, const Nodes& holders);
   void rescan_other_holders(std::span<const BlockKey> keys, NodeNumber source);
   void on_order_end(const CopyOrders::Flight& flight, const wire::OrderDone& done);
+  void note_at_source(const CopyOrders::Flight& flight, const wire::OrderDone& done);
 
   // ---- replica_scans.cc
   void begin_scan(Member& member, uint32_t dry_run, bool settled, Nanos now);
@@ -134,6 +141,7 @@ class CopyScheduler {
   std::map<std::array<uint8_t, kKeyBytes>, Counted> under_replicated_;
   // Each tick() checks some of the under-replicated blocks. This is the last key that it checked.
   BlockKey last_rechecked_key_;
+  size_t rechecks_due_ = 0;
   Nanos eviction_age_min_ = kNever;
   uint64_t next_scan_ = 1;
 };

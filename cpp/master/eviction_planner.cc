@@ -11,6 +11,8 @@ using Occasion = wire::EvictionHint::Occasion;
 // separately to reading prompts and to choosing blocks to evict.
 constexpr size_t kWorkPerExchange = 16384;
 constexpr Nanos kUpkeepPause = 100 * kMillisecond;
+// A node needs longer to sort an older block into its eviction order, so a hint's age is limited.
+constexpr Nanos kHintAgeMax = 1'000 * kMillisecond;
 // A tenant counts as full once it uses 13/16 of its quota. To avoid flapping, it stays full until
 // it uses less than half.
 constexpr double kAtQuota = 13.0 / 16, kBelowQuota = 0.5;
@@ -27,9 +29,9 @@ void leave_plan(MemberHints& node) {
 
 // Queues a hint for the node: "keep this block" if `retain` is true, and otherwise "evict it
 // first". If the queue is full, the hint is dropped.
-void send(MemberHints& node, const BlockKey& key, bool retain, Occasion occasion) {
+void send(MemberHints& node, const BlockKey& key, bool retain, Occasion occasion, Nanos used_at) {
   if (node.capacity_bytes == 0 || node.unsent.size() == wire::kHintsMax) return;
-  node.unsent.push_back({key, retain, occasion});
+  node.unsent.push_back({key, retain, occasion, 0, used_at});
   if (retain) return;
   ++node.num_unsent;
   update_hinted_bytes(node);
@@ -75,7 +77,8 @@ std::vector<bool> EvictionPlanner::classify(std::span<const BlockKey> keys, bool
       if (at == members_->end()) continue;
       MemberHints& node = at->second->hints;
       const bool is_first = std::exchange(node.last_prompt, num_prompts_) != num_prompts_;
-      send(node, shards[i], retain, is_first ? Occasion::kNewPrompt : Occasion::kSamePrompt);
+      send(node, shards[i], retain, is_first ? Occasion::kNewPrompt : Occasion::kSamePrompt,
+           prompts_.last_fed_at());
     }
   }
   return held;
@@ -130,7 +133,7 @@ void EvictionPlanner::step(MemberHints& node, std::span<const StripeDelta> delta
     for (const BlockEvent& event : delta.events) {
       const auto retain = plan_->moved(event.key, event.tier != TierKind::kNone);
       if (retain && event.tier == TierKind::kMemory)
-        send(node, event.key, *retain, Occasion::kArrival);
+        send(node, event.key, *retain, Occasion::kArrival, now);
     }
   }
   if (now >= upkeep_at_) {
@@ -176,6 +179,10 @@ wire::EvictionPlan EvictionPlanner::exchange(const MemberTable& members, const w
   wire::EvictionPlan reply =
       report.planned_bytes > 0 ? terms_of(*plan_, now) : wire::EvictionPlan{};
   reply.hints = std::exchange(node.unsent, {});
+  for (wire::EvictionHint& hint : reply.hints) {
+    hint.age_us =
+        static_cast<uint32_t>(std::clamp<Nanos>(now - hint.used_at, 0, kHintAgeMax) / 1'000);
+  }
   if (report.planned_bytes == 0) leave_plan(node);
   return reply;
 }

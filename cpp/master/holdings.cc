@@ -41,12 +41,7 @@ Holdings::Size ClusterHoldings::size() const {
 }
 
 bool ClusterHoldings::are_silent(std::span<const NodeNumber> nodes) const {
-  if (!any_silent()) return nodes.empty();
-  const auto lock = members_.lock();
-  return std::ranges::all_of(nodes, [&](NodeNumber number) {
-    const Member* const member = members_.find(number);
-    return member == nullptr || member->node.suspect;
-  });
+  return any_silent() ? !members_.any_responsive(nodes) : nodes.empty();
 }
 
 bool ClusterHoldings::holds(const BlockKey& key, uint64_t) const {

@@ -1,11 +1,13 @@
 #include "master/master.h"
 
 #include <algorithm>
+#include <thread>
 
 namespace kvstore {
 namespace {
 
 constexpr int kSweepsPerTick = 16;
+constexpr std::chrono::microseconds kRecheckPause{50};
 
 }  // namespace
 
@@ -24,6 +26,8 @@ void Master::on_event(Member& member, Members::Event event) {
   // Other nodes take over the repair of an unresponsive node's blocks. Reset this node's count, so
   // that no block is counted twice.
   if (event == kSuspect) member.state.under_replicated_blocks = 0;
+  if (event == kSuspect) member.health = {};
+  if (event == kSuspect || event == kGone) namespaces.note_away(member.updates_seen);
   if (event == kSuspect) complaints.on_silence(member.node.epoch);
   if (event == kGone) {
     feed_.end(member);
@@ -85,6 +89,12 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   registry.tick(leadership.state(now).leads, now);
   named_puts_.store();
   copies_.tick(now);
+  while (copies_.recheck_some()) {
+    // The mutex is not fair, so a waiting thread gets it only if this one pauses.
+    lock.unlock();
+    std::this_thread::sleep_for(kRecheckPause);
+    lock.lock();
+  }
   // Expire idle namespaces only if every node reports which namespaces it uses. Nodes older than
   // wire version 2 do not report that.
   if (std::ranges::all_of(members_.table(),
@@ -112,6 +122,9 @@ std::vector<MemberStatus> Master::members(Nanos now) const {
                    now < member->restarts_until, member->revocations_seen, member->record.is_absent,
                    registry.can_be_owed(*member), member->release, member->disks_full,
                    leadership.state(now).leads && member->has_copy_work(now)});
+    all.back().health = member->health;
+    all.back().restoring = member->copies.restoring || !member->stripes.all_complete.load();
+    all.back().crash_seen_at = member->crash_seen_at;
     NodeLoad& load = all.back().state.load;
     load.draining = load.draining && !member->node.suspect;
     if (load.spare_bytes != NodeLoad::kUnbounded)
@@ -136,10 +149,12 @@ void Master::note_slow(std::span<const NodeNumber> nodes, Nanos now) {
 void Master::note_complaints(wire::Complaints said, Nanos now) {
   if (said == wire::Complaints{}) return;
   const auto lock = members_.lock();
-  std::erase_if(said.unreachable, [this](uint64_t epoch) {
-    const Member* const member = members_.with_epoch(epoch);
-    return member == nullptr || member->node.suspect;
-  });
+  for (auto* const epochs : {&said.unreachable, &said.failing_puts, &said.failing_loads}) {
+    std::erase_if(*epochs, [this](uint64_t epoch) {
+      const Member* const member = members_.with_epoch(epoch);
+      return member == nullptr || member->node.suspect;
+    });
+  }
   std::erase_if(said.blocking,
                 [this](uint64_t epoch) { return members_.with_epoch(epoch) == nullptr; });
   complaints.add(said, now);
@@ -229,9 +244,16 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
                              : copies_.observe(*member, report.copies);
   // Only the leader counts a node's under-replicated blocks. Standby masters learn the count from
   // the node's reports.
-  if (state.leads) member->state.under_replicated_blocks = reply.copies.drain.left;
+  if (state.leads) {
+    member->state.under_replicated_blocks = reply.copies.drain.left;
+    member->health.blocks_to_repair = reply.blocks_to_repair =
+        member->copies.num_under_replicated - member->copies.num_skipped;
+  }
+  reply.ends_timed_pins = std::exchange(member->usage.ends_timed_pins, {});
   if (report.leaves) {
     registry.leave(*member);
+  } else if (report.retires && registry.can_be_owed(*member)) {
+    registry.forget(*member);
   } else if (report.stops || report.restart.away_for > 0) {
     registry.mark_absent(*member);
   }
@@ -258,6 +280,10 @@ void Master::update(Member& member, const wire::Report& report, uint16_t version
   member.follows_plan = version >= 4 ? report.follows_plan : report.planned_bytes > 0;
   member.gain_ppm = report.gain_ppm;
   member.disks_full = report.disks_full;
+  member.health = report.health;
+  if (version < 6) member.health.blocks_to_repair = report.state.under_replicated_blocks;
+  member.updates_seen = report.updates_seen;
+  member.has_stopped = report.stops;
   const wire::NodeState before = std::exchange(member.state, report.state);
   member.state.number = member.node.number;
   const bool begins_to_keep = report.counts.disk_id != 0 && !std::exchange(member.node.keeps, true);
@@ -341,6 +367,16 @@ Tenancy::Handle Master::open_namespace(const std::string& digest, const std::str
   const auto lock = members_.lock();
   namespaces.name(digest, record);
   return tenancy.open(digest, wire::label_in(record));
+}
+
+void Master::end_timed_pins(const std::string& digest) {
+  const auto lock = members_.lock();
+  for (const auto& [number, member] : members_.table()) {
+    std::vector<std::string>& digests = member->usage.ends_timed_pins;
+    if (!member->node.suspect && member->usage.by_namespace.contains(digest) &&
+        std::ranges::count(digests, digest) == 0)
+      digests.push_back(digest);
+  }
 }
 
 wire::Replicating Master::replicate(const wire::Replicate& request, Nanos now) {

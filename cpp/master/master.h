@@ -49,6 +49,10 @@ struct MemberStatus {
   std::string release{};
   uint32_t disks_full = 0;
   bool has_copy_work = false;
+  wire::NodeHealth health{};
+  // `restoring` is true until the master has heard of all blocks that the node has kept.
+  bool restoring = false;
+  std::optional<Nanos> crash_seen_at{};
 };
 
 class Master {
@@ -100,6 +104,8 @@ class Master {
   // ---- the rest
   // Registers a client's namespace, which does not expire while the returned handle is held.
   Tenancy::Handle open_namespace(const std::string& digest, const std::string& record);
+  // Tells each node that reports to end the namespace's timed pins. The order is not repeated.
+  void end_timed_pins(const std::string& digest);
   wire::Replicating replicate(const wire::Replicate& request, Nanos now);
   void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
   std::shared_ptr<Follower> follow() { return feed_.follow(); }
@@ -117,7 +123,7 @@ class Master {
   Tenancy tenancy;
   EvictionPlanner evictions{index, tenancy};
   EvictionRecords eviction_records;
-  ClusterHoldings holdings{index, tenancy, members_};
+  ClusterHoldings holdings{index, tenancy, namespaces, members_};
   HitStats hit_stats{holdings, eviction_records, true};
   Calls calls;
   OtherMasters other_masters;

@@ -65,6 +65,7 @@ struct MemberCopies {
   uint64_t hot_room_bytes = 0;
   // This is the least free space that the node has reported since it last gained room.
   uint64_t least_free_bytes = UINT64_MAX;
+  Nanos without_new_room_at = 0;  // The node's free space was last near that minimum then.
   // A Backoff spaces out the scans that a recurring fault asks for.
   struct Backoff {
     Nanos next_at = 0, delay = 0;
@@ -105,6 +106,8 @@ struct MemberCopies {
   // `num_under_replicated` counts this node's blocks that have too few replicas. A block on several
   // nodes is counted at only one of them, so the counts add up to the cluster's total.
   uint64_t num_under_replicated = 0;
+  // No other node would keep this many of those blocks, so the master does not copy them.
+  uint64_t num_skipped = 0;
 
   struct Drain {
     uint32_t number = 0;  // `number` identifies the drain, and is zero if the node is not draining.
@@ -145,6 +148,8 @@ struct MemberUsage {
   // is unresponsive.
   bool counted = false;
   std::map<std::string, wire::NamespaceUsage> by_namespace;
+  // The next reply tells the node to end the timed pins of these namespaces.
+  std::vector<std::string> ends_timed_pins;
 };
 
 // MemberHints is EvictionPlanner's state for one member. The planner's mutex guards it.
@@ -189,6 +194,11 @@ struct Member {
   // This is the node's kvstore release. It is empty for nodes older than wire version 5.
   std::string release;
   uint32_t disks_full = 0;
+  wire::NodeHealth health;
+  uint64_t updates_seen = 0;  // This is Report::updates_seen of the node's latest report.
+  bool has_stopped = false;   // It is true once the node has announced its end.
+  // This process has taken the place of one that ended unannounced. The master noticed it at this time.
+  std::optional<Nanos> crash_seen_at;
 
   MemberStripes stripes;
   MemberRecord record;

@@ -11,7 +11,7 @@ namespace {
 // The master ignores keys with any other prefix. This lets future releases add new prefixes.
 constexpr std::string_view kRecordPrefix = "members/", kDeferralPrefix = "missed/",
                            kDiskPrefix = "disks/", kAbsentPrefix = "absent/", kPutsPrefix = "puts/";
-constexpr const char* kIdKey = "id";
+constexpr const char *kIdKey = "id", *kHealthKey = "health";
 // The master limits how many removed keys it saves for an offline node. Each remove request counts
 // as at least 64 keys, so that tiny requests cannot flood the state store.
 constexpr size_t kDeferralKeysMin = 64;
@@ -393,6 +393,15 @@ void MemberRecords::tidy() {
   for (size_t i = 0; i + kExpiredRecordsMax < away.size(); ++i) needless.push_back(away[i].second);
   for (const uint64_t epoch : needless) erase(epoch);
   drop_members([&](const Deferral&, uint64_t epoch) { return find(epoch) == nullptr; });
+}
+
+std::string MemberRecords::health_note() const {
+  const auto at = values_.find(kHealthKey);
+  return at == values_.end() ? "" : at->second;
+}
+
+void MemberRecords::set_health_note(const std::string& note) {
+  write(kHealthKey, note.empty() ? std::nullopt : std::optional(note));
 }
 
 // ---- storing -----------------------------------------------------------------------------------

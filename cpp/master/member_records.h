@@ -136,6 +136,11 @@ class MemberRecords {
   // REQUIRES: is_known().
   void tidy();
 
+  // The health check keeps here what must outlast a master's restart (kvstore/master/incidents.py).
+  // An empty note is not stored.
+  std::string health_note() const;
+  void set_health_note(const std::string& note);
+
   // ---- storing
   // Enables persistence. Without this call, the records are kept only in memory.
   void await_store() { is_durable_ = true; }

@@ -15,6 +15,13 @@ bool is_running(const Member& member) {
   return !member.node.suspect && !member.record.connection.expired();
 }
 
+// Returns whether a node that another process has replaced ended without a word. A node says nothing
+// of its end before wire version 5, and its last report can get lost after it has begun to drain.
+bool has_crashed(const Member& member) {
+  return member.node.version >= 5 && member.state.load.known && !member.has_stopped &&
+         !member.state.load.draining;
+}
+
 void note_positions(Member& member, std::span<const DiskHistory> disks) {
   for (const DiskHistory& disk : disks) {
     if (disk.runs.empty() || std::ranges::count(member.record.storage, disk.disk) == 0) continue;
@@ -55,7 +62,11 @@ Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* re
   note_positions(member, join.disks);
   if (!member_records_.is_known()) member.record.unchecked = join;
   member.record.has_changed = true;
+  const auto before = members_.snapshot();
   register_member(member, &join);
+  for (const auto& [number, other] : *before) {
+    if (members_.find(number) == nullptr && has_crashed(*other)) member.crash_seen_at = now;
+  }
   // Make sure that the node's record is saved again after its first report. That report says how
   // other nodes can reach this one.
   member.record.has_changed = true;
@@ -395,6 +406,16 @@ std::optional<wire::Deferred> MemberRegistry::deferred(const Deferring& deferrin
 void MemberRegistry::await_store() {
   const auto lock = members_.lock();
   member_records_.await_store();
+}
+
+std::string MemberRegistry::health_note() const {
+  const auto lock = members_.lock();
+  return member_records_.health_note();
+}
+
+void MemberRegistry::set_health_note(const std::string& note) {
+  const auto lock = members_.lock();
+  member_records_.set_health_note(note);
 }
 
 bool MemberRegistry::wants_sync() const {

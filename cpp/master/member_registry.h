@@ -70,6 +70,8 @@ class MemberRegistry {
   // ---- storing: these methods wrap those of MemberRecords
   void await_store();
   int event_fd() const { return member_records_.event_fd(); }
+  std::string health_note() const;
+  void set_health_note(const std::string& note);
   bool wants_sync() const;
   MemberRecords::Writes take_writes();
   std::vector<std::string> on_read(uint64_t ticket, const MemberRecords::Stored& stored,

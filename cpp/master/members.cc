@@ -107,6 +107,19 @@ void Members::publish() {
   all_reported_.store(std::ranges::all_of(*table_, [&](const auto& row) {
     return is_suspect(row) || row.second->stripes.all_complete.load();
   }));
+  std::vector<NodeNumber> responsive;
+  for (const auto& row : *table_) {
+    if (!is_suspect(row)) responsive.push_back(row.first);
+  }
+  std::ranges::sort(responsive);
+  const std::lock_guard lock(responsive_mutex_);
+  responsive_.swap(responsive);
+}
+
+bool Members::any_responsive(std::span<const NodeNumber> nodes) const {
+  const std::lock_guard lock(responsive_mutex_);
+  return std::ranges::any_of(
+      nodes, [this](NodeNumber number) { return std::ranges::binary_search(responsive_, number); });
 }
 
 }  // namespace kvstore

@@ -50,19 +50,23 @@ class Members {
   std::vector<NodeNumber> tick(Nanos now);
   void remove(NodeNumber number);
   void note_change();  // Makes clients fetch the node list again.
-  void publish();      // Updates the results of all_reported() and any_suspect().
+  void publish();      // Updates the results of the methods below, which need no lock.
 
-  // The three methods below need no lock.
   uint64_t changes() const { return changes_.load(); }
   // Returns true if every responsive node has reported all its blocks.
   bool all_reported() const { return all_reported_.load(); }
   bool any_suspect() const { return any_suspect_.load(std::memory_order_relaxed); }
+  // Returns whether any of these nodes is a member that still reports.
+  bool any_responsive(std::span<const NodeNumber> nodes) const;
 
  private:
   const SilenceLimits limits_;
   const OnEvent on_event_;
   std::atomic<uint64_t> changes_{0};
   std::atomic<bool> all_reported_{true}, any_suspect_{false};
+  // Lookups read responsive_, so it has a mutex that a repair's bookkeeping does not hold.
+  mutable std::mutex responsive_mutex_;
+  std::vector<NodeNumber> responsive_;  // The numbers are sorted.
   mutable std::mutex mutex_;
   // mutex_ guards the fields below.
   std::shared_ptr<const MemberTable> table_ = std::make_shared<MemberTable>();

@@ -119,6 +119,17 @@ void Namespaces::raise(const std::string& digest, uint32_t version) {
   if (Space* const space = find(digest)) raise(space, version);
 }
 
+void Namespaces::note_away(uint64_t seen) {
+  const std::lock_guard lock(mutex_);
+  seen_by_away_ = std::max(seen_by_away_, seen);
+}
+
+bool Namespaces::is_cleared_since_away(const std::string& digest) const {
+  const std::lock_guard lock(mutex_);
+  const auto at = spaces_.find(digest);
+  return at != spaces_.end() && at->second.version > 1 && at->second.changed > seen_by_away_;
+}
+
 std::vector<Namespaces::Known> Namespaces::list() const {
   const std::lock_guard lock(mutex_);
   std::vector<Known> all;

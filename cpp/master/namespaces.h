@@ -54,6 +54,10 @@ class Namespaces {
   uint32_t version(const std::string& digest) const;  // An unknown namespace has version 1.
   // Adopts a version from the state store, if it is higher than the current one.
   void raise(const std::string& digest, uint32_t version);
+  // Records that a node has gone silent or left. `seen` is the last cursor that it has confirmed.
+  void note_away(uint64_t seen);
+  // Returns true if the namespace was cleared after all such nodes had last reported.
+  bool is_cleared_since_away(const std::string& digest) const;
   // Returns the known namespaces, which may include expired ones.
   std::vector<Known> list() const;
 
@@ -75,7 +79,7 @@ class Namespaces {
   mutable std::mutex mutex_;
   // mutex_ guards the fields below.
   std::map<std::string, Space> spaces_;
-  uint64_t changes_ = 0;
+  uint64_t changes_ = 0, seen_by_away_ = 0;
 };
 
 }  // namespace kvstore

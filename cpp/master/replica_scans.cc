@@ -79,6 +79,8 @@ void CopyScheduler::take_candidates(Member& member, const wire::CopyDelta& delta
     if (pass != Pass::kDrainCount && pass != Pass::kDryRun) {
       // The master does not know which replicas are pinned, so it queues every kept block.
       const bool is_short = count_under_replicated(member, block, all[i]);
+      if (is_short && pass == Pass::kRecount)
+        set_skipped(block.key, has_destination(member, all[i].holders));
       if (((is_short && is_new) || block.kept) && pass != Pass::kRecount)
         copies.queue.blocks.push_back(block);
       continue;

@@ -2,7 +2,7 @@
 
 #include "server/replies.h"
 #include "server/requests_hit_stats.h"
-#include "transfer/group_match.h"
+#include "transfer/written_prefix.h"
 #include "wire/wire_cluster.h"
 
 namespace kvstore {
@@ -66,6 +66,23 @@ void find_runs(Master& master, const wire::Locate& message, wire::Located* locat
   });
 }
 
+// Counts a lookup, and returns how many of its hits have the client's own TP size.
+uint32_t count_at_any_size(Master& master, const wire::Locate& message,
+                           const wire::Located& located, HitStats::Space& space, Nanos now) {
+  const std::span<const uint16_t> writers =
+      located.writers.empty() ? std::span<const uint16_t>() : located.writers.front().sizes;
+  if (message.held_max >= writers.size() || writers[message.held_max] == 0)
+    return count_hit_stats(master, message, located, space, now);
+  WrittenPrefix prefix =
+      written_prefix(message.keys, located.writers.front(), message.groups.front().sizes.front());
+  wire::Locate written{std::move(prefix.keys)};
+  written.block_tokens = message.block_tokens;
+  written.held_max = static_cast<uint32_t>(prefix.blocks);
+  wire::Located found;
+  find_runs(master, written, &found);
+  return std::min(message.held_max, count_hit_stats(master, written, found, space, now));
+}
+
 // Looks up a prompt for a model with several KV cache groups. Only the first group counts in the
 // hit statistics, so a counted lookup leaves that group's keys in message->keys.
 void find_writers(Master& master, wire::Locate* message, wire::Located* located) {
@@ -110,7 +127,7 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
     // Count this lookup only if the master's index is complete. If it is not, the client will ask
     // the nodes directly.
     if (located.settled || master.has_all_reports())
-      located.hits = count_hit_stats(master, message, located, space, now);
+      located.hits = count_at_any_size(master, message, located, space, now);
     if (is_planned && message.head.size() + prompt.keys.size() <= kBatchBlocksMax) {
       prompt.keys.insert(prompt.keys.begin(), message.head.begin(), message.head.end());
       prompt.skip = static_cast<uint32_t>(message.head.size());

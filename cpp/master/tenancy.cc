@@ -61,6 +61,7 @@ void Tenancy::count(const wire::NamespaceUsage& use, bool adds) {
   };
   wire::NamespaceUsage& of_space = spaces_.at(use.digest).sum;
   move(of_space.blocks, use.blocks);
+  move(of_space.timed_pin_bytes, use.timed_pin_bytes);
   for (wire::Use* const sum : {&of_space.use, &tenants_[use.label.tenant]}) {
     move(sum->dram, use.use.dram);
     move(sum->ssd, use.use.ssd);

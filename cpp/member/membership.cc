@@ -183,8 +183,8 @@ void Membership::do_chores() {
   }
 }
 
-wire::DrainProgress Membership::drain(Nanos deadline) {
-  agent_.node.replication().begin_drain(Replicas::Scope::kMemory);
+wire::DrainProgress Membership::drain(Nanos deadline, bool is_final) {
+  agent_.node.replication().begin_drain(Replicas::Scope::kMemory, is_final);
   agent_.node.report_rounds().wake();
   while (true) {
     const auto [progress, goes_on] = agent_.orders.drain_progress(monotonic_now());

@@ -34,8 +34,9 @@ class Membership {
   const char* why_unready() { return agent_.why_unready(); }
   std::vector<size_t> outdated_disks() const { return agent_.restoration.outdated_disks(); }
   // Drains the node: its DRAM blocks are copied to other nodes, unless they already have enough
-  // replicas there. Waits until the drain ends or `deadline` passes.
-  wire::DrainProgress drain(Nanos deadline);
+  // replicas there. Waits until the drain ends or `deadline` passes. If the drain `is_final`
+  // and finishes, the masters forget the node when it stops.
+  wire::DrainProgress drain(Nanos deadline, bool is_final = false);
 
  private:
   class MasterLink;

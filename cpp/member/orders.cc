@@ -19,6 +19,7 @@ bool Orders::on_connect(size_t master, uint64_t epoch) {
 void Orders::on_disconnect(size_t master) {
   const std::lock_guard lock(mutex_);
   epochs_[master] = terms_[master] = 0;
+  leads_until_[master] = 0;
   unfollow(master);
 }
 
@@ -52,6 +53,7 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
   // Never treat a master of wire version 1 as the leader, because it cannot schedule block copies.
   reported.leads = reported.leads && version >= 2;
   terms_[master] = reported.term;
+  leads_until_[master] = reported.leads ? now + timing.member.report : 0;
   if (leader_ && term_ < reported.term) follow(std::nullopt, 0);
   const bool leads = reported.leads && reported.term == std::ranges::max(terms_);
   // Follow the first master that claims to be the leader. Without etcd, all masters make that
@@ -62,6 +64,7 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
     replied_at_ = now;
     instructions_ = std::move(reported.copies);
     under_replicated_blocks_ = instructions_.drain.left;
+    blocks_to_repair_ = version >= 6 ? reported.blocks_to_repair : under_replicated_blocks_;
     if (!instructions_.elsewhere.empty() && drain == state.drain().number)
       state.note_moved(scan_.number(), scan_.pick_from_last_batch(instructions_.elsewhere));
     state.note_drain(drain, instructions_.drain);
@@ -150,6 +153,17 @@ bool Orders::has_scan_batch_due(size_t master) const {
 uint64_t Orders::under_replicated_blocks() const {
   const std::lock_guard lock(mutex_);
   return under_replicated_blocks_;
+}
+
+uint64_t Orders::blocks_to_repair() const {
+  const std::lock_guard lock(mutex_);
+  return blocks_to_repair_;
+}
+
+uint8_t Orders::num_leaders(Nanos now) const {
+  const std::lock_guard lock(mutex_);
+  return static_cast<uint8_t>(
+      std::ranges::count_if(leads_until_, [now](Nanos until) { return now < until; }));
 }
 
 std::pair<wire::DrainProgress, bool> Orders::drain_progress(Nanos now) const {

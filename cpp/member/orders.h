@@ -46,6 +46,8 @@ class Orders {
   bool has_scan_batch_due(size_t master) const;
   // Returns how many of this node's blocks have too few replicas, as last counted by the leader.
   uint64_t under_replicated_blocks() const;
+  uint64_t blocks_to_repair() const;     // Returns how many of those blocks the leader would copy.
+  uint8_t num_leaders(Nanos now) const;  // Returns how many masters have just claimed to lead.
 
   // To count replicas, the leader may ask for a list of this node's blocks. This function builds
   // that list, which is slow on a large node.
@@ -68,6 +70,8 @@ class Orders {
   std::array<uint64_t, kMastersMax> epochs_{};
   // terms_ holds the latest election term that each master has sent.
   std::array<uint64_t, kMastersMax> terms_{};
+  // A master counts as a leader until this time, unless its next reply says otherwise.
+  std::array<Nanos, kMastersMax> leads_until_{};
   std::optional<size_t> leader_;
   uint64_t term_ = 0, refused_term_ = 0;
   // num_leader_changes_ counts leader changes, so that list_blocks() can discard work that it did
@@ -77,9 +81,9 @@ class Orders {
   Nanos replied_at_ = 0;  // replied_at_ is the time of the leader's last reply.
   // instructions_ holds the leader's latest instructions, except for the copy orders.
   wire::CopyInstructions instructions_;
-  // The leader sends this count of under-replicated blocks. While there is no leader, the node
-  // keeps the last value.
-  uint64_t under_replicated_blocks_ = 0;
+  // The leader sends these counts of under-replicated blocks. While there is no leader, the node
+  // keeps the last values.
+  uint64_t under_replicated_blocks_ = 0, blocks_to_repair_ = 0;
   ReplicaScan scan_;
 };
 

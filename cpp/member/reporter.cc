@@ -287,6 +287,9 @@ void Reporter::describe(wire::Report* report, Nanos now) const {
                    agent_.orders.under_replicated_blocks(),
                    tier_.capacity_bytes,
                    tier_.devices_off + static_cast<uint32_t>(node_.dead_disks().size())};
+  report->health = health_;
+  report->health.blocks_to_repair = agent_.orders.blocks_to_repair();
+  report->health.leaders = agent_.orders.num_leaders(now);
   const PlannedOrder& planned = node_.blocks().planned;
   const bool by_lru = planned.on() && !accepts_eviction_plans();
   report->policy = static_cast<uint8_t>(by_lru ? PolicyKind::kLru : node_.policy());
@@ -309,6 +312,7 @@ wire::Report Reporter::last_report(bool stays, Nanos now) {
   last.restart.away_for = node_.away_for();
   last.leaves = !stays;
   last.stops = true;
+  last.retires = node_.replication().drain().retires;
   for (uint32_t stripe = 0; stays && stripe < kStripes; ++stripe)
     last.stripes.push_back({stripe, true, true, {}, {}});
   return last;
@@ -318,6 +322,7 @@ void Reporter::count(Nanos now) {
   const PoolUsage usage = node_.pool().usage();
   const BlockCounters& counters = node_.blocks().table.counters();
   counts_ = {usage.taken_bytes, usage.slots, counters.requested.load(), counters.hits.load()};
+  health_ = node_.health(now);
   if (const Tier* const tier = node_.tier(); tier != nullptr && !tier->ids().empty()) {
     tier_ = tier->usage();
     counts_.disk_bytes = tier_.bytes;
@@ -353,8 +358,10 @@ void Reporter::add_usage(wire::Report* report, Nanos now) {
   for (const auto& [space, usage] : reported) {
     if (!in_use.contains(space)) spaces.push_back(space);
   }
-  const std::vector<wire::NamespaceUsage> usage = node_.blocks().quotas.usage(spaces);
+  std::vector<wire::NamespaceUsage> usage = node_.blocks().quotas.usage(spaces);
   for (size_t i = 0; i < usage.size(); ++i) {
+    if (const uint64_t pinned = usage[i].use.pinned; pinned > 0)
+      usage[i].timed_pin_bytes = std::min(pinned, node_.blocks().timed_pins.bytes(*spaces[i]));
     const auto [before, is_new] = reported.try_emplace(spaces[i], usage[i]);
     if (is_new || before->second != usage[i]) report->usage.push_back(before->second = usage[i]);
     if (i >= num_in_use) reported.erase(before);
@@ -372,6 +379,15 @@ void Reporter::apply(std::span<const wire::NamespaceVersion> versions,
     node_.clear_namespace(each.digest, each.version);
   if (agent_.restoration.on_missed(missed, heard_before_, now)) agent_.wake();
   for (const wire::Missed& each : missed) connection_.unacknowledged.push_back(each.name);
+}
+
+void Reporter::end_timed_pins(std::span<const std::string> digests) {
+  for (const std::string& digest : digests) {
+    const Namespace* const space = node_.blocks().namespaces.find(digest);
+    if (space == nullptr) continue;
+    const RoomChange change(node_);
+    if (node_.blocks().timed_pins.end_all(*space)) node_.room_freed();
+  }
 }
 
 bool Reporter::on_reply(wire::Reported reply, Nanos now) {
@@ -392,6 +408,7 @@ bool Reporter::on_reply(wire::Reported reply, Nanos now) {
   if (!reply.prompts.empty()) agent_.matches.add_prompts(std::move(reply.prompts));
   sent.versions_seen = reply.updates_seen;
   apply(reply.namespaces, reply.missed, now);
+  end_timed_pins(reply.ends_timed_pins);
   for (const wire::NamedPuts& named : reply.named_puts)
     agent_.restoration.on_puts(named, sent.asked_at);
   if (reply.member_records != 0) node_.replication().member_records.store(reply.member_records);

@@ -80,6 +80,7 @@ class Reporter {
   std::vector<NamedPutLog::Put> take_named_puts(Nanos now);
   void describe(wire::Report* report, Nanos now) const;
   void count(Nanos now);
+  void end_timed_pins(std::span<const std::string> digests);
   bool usage_is_urgent();
   void add_usage(wire::Report* report, Nanos now);
   void apply(std::span<const wire::NamespaceVersion> versions, std::span<const wire::Missed> missed,
@@ -96,6 +97,7 @@ class Reporter {
   Advertised advertised_;
   wire::NodeCounts counts_;
   TierUsage tier_;
+  wire::NodeHealth health_;
   Nanos counted_at_ = 0, replied_at_ = 0, usage_reported_at_ = 0;
   Nanos heard_before_ = 0;  // This is `heard_at` of the previous connection.
   uint32_t drain_reported_ = 0;

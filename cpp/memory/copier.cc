@@ -1,7 +1,6 @@
 #include "memory/copier.h"
 
 #include <algorithm>
-#include <system_error>
 
 #include "memory/host_limits.h"
 #include "values/interrupt.h"
@@ -12,7 +11,6 @@ namespace {
 // Four copy threads typically saturate the memory bandwidth of a CPU socket. More would only take
 // cores from the inference engine.
 constexpr unsigned kThreadsMax = 4;
-constexpr unsigned kSocketThreads = 16;
 constexpr std::chrono::milliseconds kInterruptPollInterval{50};
 
 }  // namespace
@@ -59,17 +57,6 @@ void Copier::run(size_t num_units, bool alone, const std::function<void(size_t)>
     Interrupt::look();
     lock.lock();
   }
-}
-
-Copier& Copier::for_sockets() {
-  const std::lock_guard lock(mutex_);
-  try {
-    if (for_sockets_ == nullptr) for_sockets_ = std::make_unique<Copier>(kSocketThreads);
-  } catch (const std::system_error&) {
-    // The new pool's threads could not be started, so use this pool instead.
-    return *this;
-  }
-  return *for_sockets_;
 }
 
 void Copier::help() {

@@ -8,10 +8,11 @@
 #include <cstddef>
 #include <deque>
 #include <functional>
-#include <memory>
 #include <mutex>
 #include <thread>
 #include <vector>
+
+#include "memory/window.h"
 
 namespace kvstore {
 
@@ -29,8 +30,8 @@ class Copier {
   // Calls work(i) for each i in [0, num_units), and waits for all calls to finish. Set `alone` to
   // use only the calling thread, which is faster for copies below a few hundred KiB.
   void run(size_t num_units, bool alone, const std::function<void(size_t)>& work);
-  // Returns a larger thread pool, created on first use, for work that mostly waits for the network.
-  Copier& for_sockets();
+  // Returns the larger pool of threads, for work that mostly waits for the network, a disk or a GPU.
+  Window& window() { return window_; }
 
  private:
   struct Job {
@@ -43,11 +44,11 @@ class Copier {
   void help();
   void stop();
 
+  Window window_;
   std::mutex mutex_;
   // mutex_ guards the members below.
   std::deque<Job*> jobs_;
   bool stopping_ = false;
-  std::unique_ptr<Copier> for_sockets_;
   std::condition_variable wake_;
   std::condition_variable worker_finished_;
   std::vector<std::thread> helpers_;

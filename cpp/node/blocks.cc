@@ -100,6 +100,7 @@ void Blocks::note_refusal(const BlockKey& key, const Namespace& space) {
   Tenant* const tenant = space.tenant.load();
   const bool at_quota = tenant != nullptr && tenant->dram.has_quota() &&
                         quotas.may_evict(*tenant, clock.current()) != Quotas::MayEvict::kAnyBlock;
+  if (!at_quota) evictor.counters().refused.fetch_add(1, std::memory_order_relaxed);
   change_log.add_eviction_record(stripes.lock(stripes.hash(key)), key, space,
                                  at_quota ? Cause::kRefusedQuota : Cause::kRefusedFull);
 }

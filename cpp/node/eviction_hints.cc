@@ -9,10 +9,13 @@ void EvictionHints::apply(const wire::EvictionPlan& plan, Nanos now) {
   Spaces demoted = plan.hints.empty() ? Spaces{} : spaces();
   using enum wire::EvictionHint::Occasion;
   uint64_t batch = BatchClock::at(now);
+  uint64_t last_prompt = 0;
   size_t depth = 0;
   for (const wire::EvictionHint& hint : plan.hints) {
     if (hint.occasion == kNewPrompt && hint.retain) {
-      batch = clock_.next(now);
+      batch = hint.age_us == 0 ? clock_.next(now)
+                               : BatchClock::at(now, hint.age_us * BatchClock::kMicrosecond);
+      last_prompt = batch = std::max(batch, last_prompt + 1);
       depth = 0;
     }
     classify(hint.key, hint.retain, demoted, now,

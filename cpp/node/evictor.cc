@@ -11,6 +11,10 @@ constexpr uint64_t kReserveShare = 16;  // Keep at most one free slot per 16 sto
 // Background eviction can wait for the adaptive policy to choose victims. Meanwhile, puts use up
 // the reserve of free slots. The wait ends when only 1/4 of that reserve is left.
 constexpr uint64_t kLowReserveDivisor = 4;
+// A block that leaves the node this soon after its last use has not been kept in any useful sense.
+constexpr Nanos kKeptAtLeast = 1'000 * kMillisecond;
+// A tenant that has used this share of its quota evicts its own blocks, however new they are.
+constexpr double kShareAtQuota = 0.9;
 
 }  // namespace
 
@@ -198,8 +202,19 @@ Evictor::Outcome Evictor::evict(LockedStripe& stripe, uint32_t id, const Evictio
   const Outcome outcome = is_given_up ? Outcome::kMayDrop : demote(stripe, id, limits);
   if (outcome == Outcome::kRefused ? limits.only_demotes : outcome != Outcome::kMayDrop)
     return outcome;
+  if ((tier == nullptr || outcome == Outcome::kRefused) && is_lost_early(stripe, id))
+    counters_.dropped.fetch_add(1, std::memory_order_relaxed);
   table_.drop(stripe, id, BlockTable::Reason::kEvicted);
   return Outcome::kGone;
+}
+
+// Returns whether the victim has only just been used, and neither a plan nor a quota has chosen it.
+bool Evictor::is_lost_early(const LockedStripe& stripe, uint32_t id) const {
+  if (victims_.may_go(stripe, id, make_stamp(BatchClock::at(monotonic_now(), kKeptAtLeast), 0)))
+    return false;
+  const Tenant* const tenant = namespaces_.at(stripe->entry(id).name_space()).tenant.load();
+  return !victims_.is_given_up(stripe, id) &&
+         (tenant == nullptr || tenant->dram.share() < kShareAtQuota);
 }
 
 bool Evictor::write_back(EntryRef ref) {
@@ -221,7 +236,11 @@ Evictor::Outcome Evictor::demote(LockedStripe& stripe, uint32_t id, const Evicti
   const Extents extents = pool_.extents(entry.slot, record.length);
   const Tier::Room room = tier->reserve(record.length, name.space, !limits.unwritten);
   if (room.later && !limits.unwritten) return Outcome::kTierBehind;
-  if (room.memory.empty()) return Outcome::kRefused;
+  if (room.memory.empty()) {
+    if (!tier->status().has_budget) counters_.not_demoted.fetch_add(1, std::memory_order_relaxed);
+    return Outcome::kRefused;
+  }
+  counters_.demoted.fetch_add(1, std::memory_order_relaxed);
   table_.lease(stripe, id);  // The lease keeps the block's memory from being reused.
   stripe.without_lock([&] {
     uint8_t* to = room.memory.data();

@@ -18,6 +18,11 @@ struct EvictionLimits {
   bool only_demotes = false;  // If true, a victim that the SSD tier refuses stays in DRAM.
 };
 
+// These counters only increase. wire::Outcomes says what they count.
+struct RoomCounters {
+  std::atomic<uint64_t> refused{0}, dropped{0}, demoted{0}, not_demoted{0};
+};
+
 class Evictor {
  public:
   Evictor(Segment& segment, Pool& pool, const Stripes& stripes, const NamespaceRegistry& namespaces,
@@ -44,6 +49,7 @@ class Evictor {
   // Writes a block to the SSD tier without evicting it. Returns false if the tier has a write
   // backlog, in which case the caller should retry.
   bool write_back(EntryRef ref);
+  RoomCounters& counters() { return counters_; }
 
  private:
   enum class Outcome : uint8_t { kGone, kUsedMeanwhile, kTierBehind, kRefused, kMayDrop };
@@ -63,6 +69,7 @@ class Evictor {
   // evict() and demote() temporarily release the caller's lock while they copy the block to SSD.
   Outcome evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   Outcome demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
+  bool is_lost_early(const LockedStripe& stripe, uint32_t id) const;
   uint64_t reserve_for(const Shape& shape) const;
   // Returns how many more slots of this size must be freed to reach the evictor's target.
   uint64_t reserve_shortfall(const Shape& shape) const;
@@ -78,6 +85,7 @@ class Evictor {
   Compactor compactor_{segment_, pool_, stripes_, table_};
   const uint64_t reserve_blocks_;
   std::atomic<bool> growing_{false};
+  RoomCounters counters_;
 };
 
 }  // namespace kvstore

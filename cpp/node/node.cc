@@ -399,12 +399,26 @@ void Node::sweep_cleared() {
 
 void Node::end_expired(Nanos now) try {
   if (blocks_.timed_pins.end_expired(now)) room_freed();
+  if (shared_copies_.end_expired(now)) room_freed();
   const auto has_blocks = [this](const std::string& digest) {
     const Namespace* const space = blocks_.namespaces.find(digest);
     return space != nullptr && (space->blocks.load() > 0 || space->ssd_bytes.load() > 0);
   };
   hit_stats_.end_idle(has_blocks, timing.master.idle_namespace, now);
+  outcomes_.advance(now);
 } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the next round tries again.
+}
+
+wire::Outcomes Node::total_outcomes() {
+  const BlockCounters& blocks = blocks_.table.counters();
+  const RoomCounters& room = blocks_.evictor.counters();
+  return {blocks.commits.load(), room.refused.load(),     room.dropped.load(),
+          room.demoted.load(),   room.not_demoted.load(), blocks.corrupt.load()};
+}
+
+wire::NodeHealth Node::health(Nanos now) {
+  const int64_t busy_bytes = std::max<int64_t>(0, blocks_.table.busy_bytes());
+  return {outcomes_.advance(now), static_cast<uint64_t>(busy_bytes)};
 }
 
 void Node::scrub_in_background() {
@@ -425,6 +439,7 @@ void Node::scrub_in_background() {
 // Revokes expired leases. Returns the number of reserved slots and the next lease expiry time.
 Node::Outlook Node::look_for_room(Nanos now) {
   Outlook outlook;
+  if (shared_copies_.drop_idle()) frees_.fetch_add(1);
   for (const auto& session : sessions()) {
     if (session->revoke_overdue(now) > 0) frees_.fetch_add(1);
     outlook.granted += session->num_granted();
@@ -523,7 +538,8 @@ std::string Node::audit() {
     if (look > 0) std::this_thread::sleep_for(std::chrono::milliseconds(look));
     auto [granted, leased] = warm_restart_.grants_and_leases();
     for (const auto& session : sessions()) leased += session->num_leased();
-    problem = blocks_.audit(granted + num_granted() + late_slots_.count(), leased);
+    granted += num_granted() + late_slots_.count() + shared_copies_.num_slots();
+    problem = blocks_.audit(granted, leased);
     if (problem.empty()) return planner_.audit();
   }
   return problem;

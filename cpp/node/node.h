@@ -10,10 +10,12 @@
 #include "hit_stats/hit_stats.h"
 #include "memory/copier.h"
 #include "node/node_holdings.h"
+#include "node/outcome_window.h"
 #include "node/own_planner.h"
 #include "node/prefetcher.h"
 #include "node/replication.h"
 #include "node/session.h"
+#include "node/shared_copies.h"
 #include "node/ssd_tier.h"
 #include "node/stale_mark.h"
 #include "node/warm_restart.h"
@@ -57,6 +59,7 @@ class Node {
   bool make_removals_last(Nanos timeout);
   Promoter& promoter() { return promoter_; }
   Prefetcher& prefetcher() { return prefetcher_; }
+  SharedCopies& shared_copies() { return shared_copies_; }
   Segment& segment() { return *segment_; }
   Pool& pool() { return pool_; }
   // Returns the object that page-locks the pool's memory for GPU copies.
@@ -73,6 +76,8 @@ class Node {
   ReportRounds& report_rounds() { return report_rounds_; }
   ReplicationState& replication() { return replication_; }
   NodeLoad load(Nanos now);
+  // Returns the facts for the verdict that the node knows without a master.
+  wire::NodeHealth health(Nanos now);
   // Applies the leading master's choice of which blocks to keep and which to evict first.
   void apply(const wire::EvictionPlan& plan, Nanos now);
 
@@ -141,6 +146,7 @@ class Node {
   void evict_in_background();
   void sweep_cleared();
   void end_expired(Nanos now);
+  wire::Outcomes total_outcomes();
   void scrub_in_background();
   void wake_evictor();
   std::vector<std::shared_ptr<Session>> sessions();
@@ -158,8 +164,10 @@ class Node {
   NodeHoldings holdings_;
   HitStats hit_stats_{holdings_, blocks_.eviction_records, false};
   LateSlots late_slots_{segment_, pool_};
+  SharedCopies shared_copies_{pool_, segment_->bytes()};
   Promoter promoter_{*segment_, blocks_, late_slots_};
   Prefetcher prefetcher_{blocks_, segment_->bytes(), std::bind_front(&Node::prefetch, this)};
+  OutcomeWindow outcomes_{[this] { return total_outcomes(); }};
   SessionLimits limits_;
   Copier copier_;
   Loans loans_;

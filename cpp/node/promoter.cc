@@ -176,12 +176,15 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
 bool Promoter::verify_and_commit(Promotion& one, TierReader::Result result,
                                  std::span<const uint8_t> bytes) {
   if (result == TierReader::Result::kMissed) return false;
-  if (result == TierReader::Result::kLost ||
-      !fill_slot(segment_.data(), one.slot, one.block.record, bytes)) {
-    if (blocks_.tier_index.lose(one.block, false))
-      blocks_.table.counters().corrupt.fetch_add(1, std::memory_order_relaxed);
+  Tier& tier = *blocks_.tier_index.tier();
+  const bool was_read = result != TierReader::Result::kLost;
+  if (!was_read || !fill_slot(segment_.data(), one.slot, one.block.record, bytes)) {
+    if (!blocks_.tier_index.lose(one.block, false)) return false;
+    blocks_.table.counters().corrupt.fetch_add(1, std::memory_order_relaxed);
+    if (was_read) tier.note_checksum(one.block.ref, false);
     return false;
   }
+  tier.note_checksum(one.block.ref, true);
   const bool committed = commit(one);
   one.slot.slot = kNoSlot;
   return committed;

@@ -77,9 +77,14 @@ ReplicationState::Drain ReplicationState::drain() const {
   return drain_;
 }
 
-void ReplicationState::begin_drain(Replicas::Scope scope) {
+void ReplicationState::begin_drain(Replicas::Scope scope, bool is_final) {
   const std::lock_guard lock(mutex_);
-  drain_ = {++num_drains_, std::max(scope, drain_.scope), {wire::DrainStage::kRunning}};
+  is_final |= drain_.is_final || scope == Replicas::Scope::kAll;
+  drain_ = {++num_drains_,
+            std::max(scope, drain_.scope),
+            {wire::DrainStage::kRunning},
+            is_final,
+            drain_.retires};
   moved_ = {};
   draining_.store(true);
 }
@@ -93,7 +98,9 @@ void ReplicationState::cancel_drain() {
 
 void ReplicationState::note_drain(uint32_t number, const wire::DrainProgress& progress) {
   const std::lock_guard lock(mutex_);
-  if (number != 0 && number == drain_.number) drain_.progress = progress;
+  if (number == 0 || number != drain_.number) return;
+  drain_.progress = progress;
+  drain_.retires |= drain_.is_final && progress.stage == wire::DrainStage::kDone;
 }
 
 void ReplicationState::note_moved(uint64_t scan, std::span<const BlockKey> keys) {

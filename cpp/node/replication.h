@@ -48,12 +48,15 @@ class ReplicationState {
     uint32_t number = 0;
     Replicas::Scope scope = Replicas::Scope::kReplicated;
     wire::DrainProgress progress;
+    // `is_final` is true if the operator wants the node gone, and `retires` once such a drain has
+    // finished. Both outlast the further drain that a stop begins.
+    bool is_final = false, retires = false;
   };
   Drain drain() const;
   bool draining() const { return draining_.load(std::memory_order_relaxed); }
   // Starts moving the blocks in `scope` to other nodes. A second call can widen the scope, but
-  // cannot narrow it.
-  void begin_drain(Replicas::Scope scope);
+  // cannot narrow it. A drain of all blocks is always final.
+  void begin_drain(Replicas::Scope scope, bool is_final = false);
   void cancel_drain();
   void note_drain(uint32_t number, const wire::DrainProgress& progress);
   // Records which blocks of this draining node have reached other nodes. The node scans its blocks

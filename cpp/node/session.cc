@@ -322,6 +322,15 @@ bool Session::abort(const Id& id) {
   return true;
 }
 
+std::shared_ptr<GrantBatch> Session::detach(const Id& id) {
+  const std::lock_guard lock(mutex_);
+  auto batch = find_grants(id);
+  if (batch == nullptr || batch->writing > 0) return nullptr;
+  batch->given_up = true;
+  grants_.erase(id.high);
+  return batch;
+}
+
 bool Session::begin_write(GrantBatch& batch) {
   const std::lock_guard lock(mutex_);
   if (batch.given_up || !grants_.contains(batch.id.high)) return false;

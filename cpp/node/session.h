@@ -87,6 +87,8 @@ class Session {
   // Cancels a put and frees its slots. Another request may still be reading GrantBatch::statuses,
   // so neither abort() nor commit() may modify that field.
   bool abort(const Id& id);
+  // Ends a put, and leaves its slots to the caller. Returns null if it is unknown or being written.
+  std::shared_ptr<GrantBatch> detach(const Id& id);
   // Call this before writing into a put's slots. If it returns true, the slots stay reserved until
   // end_write(), even if the put is aborted meanwhile. The put cannot be committed during the
   // write.

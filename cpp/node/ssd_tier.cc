@@ -118,6 +118,10 @@ void SsdTier::read(std::span<const TierBlock> blocks, const TierReader& reader) 
   disks_->read(wanted, reader);
 }
 
+void SsdTier::note_checksum(TierRef ref, bool is_right) {
+  disk_of(ref).count_checksum(to_disk(ref), is_right);
+}
+
 bool SsdTier::evicts(TierRef ref) const { return disk_of(ref).is_leaving(to_disk(ref)); }
 
 int64_t SsdTier::erase(TierRef ref, bool persisted) {

@@ -47,6 +47,7 @@ class SsdTier final : public Tier {
   void classify(TierRef ref, EvictionClass eviction_class) override;
   void protect(TierRef ref) override;
   void read(std::span<const TierBlock> blocks, const TierReader& reader) override;
+  void note_checksum(TierRef ref, bool is_right) override;
   bool evicts(TierRef ref) const override;
   int64_t erase(TierRef ref, bool persisted) override;
   TierStatus status() const override {

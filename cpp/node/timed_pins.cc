@@ -11,6 +11,7 @@ bool TimedPins::pin(uint64_t owner, const BlockKey& key, const Namespace& space,
   const Name name{owner, key.bytes};
   end(name);
   pins_.emplace(name, made);
+  if (made.bytes > 0) bytes_[&space] += made.bytes;
   queue_.emplace(deadline, name);
   next_deadline_.store(queue_.begin()->first);
   if (!soft) return true;
@@ -43,11 +44,31 @@ bool TimedPins::end_soft(const Namespace* space) {
   return pins_.size() < before;
 }
 
+bool TimedPins::end_all(const Namespace& space) {
+  const std::lock_guard lock(mutex_);
+  const size_t before = pins_.size();
+  for (auto at = pins_.begin(); at != pins_.end();) {
+    const auto& [name, each] = *at++;
+    if (each.space == &space) end(name);
+  }
+  return pins_.size() < before;
+}
+
+uint64_t TimedPins::bytes(const Namespace& space) {
+  const std::lock_guard lock(mutex_);
+  const auto at = bytes_.find(&space);
+  return at == bytes_.end() ? 0 : at->second;
+}
+
 bool TimedPins::end(Name name) {
   const auto gone = pins_.extract(name);
   if (!gone) return false;
   const Pin& ended = gone.mapped();
   queue_.erase({ended.deadline, name});
+  if (const auto held = bytes_.find(ended.space); held != bytes_.end()) {
+    held->second -= std::min(held->second, ended.bytes);
+    if (held->second == 0) bytes_.erase(held);
+  }
   const auto soft = soft_.find(ended.space);
   if (soft != soft_.end() && soft->second.queue.erase({ended.deadline, name}) > 0) {
     soft->second.bytes -= ended.bytes;

@@ -24,10 +24,13 @@ class TimedPins {
   // Returns false if the owner's pin has ended already.
   bool unpin(uint64_t owner, const BlockKey& key);
   bool has_any() const { return next_deadline_.load(std::memory_order_relaxed) != kNever; }
-  // end_expired() and end_soft() return whether they released any pin. A null `space` means all
-  // namespaces.
+  // Returns the bytes that the namespace's timed pins hold. A block counts once for each of its pins,
+  // and may still count for a while after its removal.
+  uint64_t bytes(const Namespace& space);
+  // The next three methods return whether they released any pin. A null `space` means all namespaces.
   bool end_expired(Nanos now);
   bool end_soft(const Namespace* space);
+  bool end_all(const Namespace& space);
 
  private:
   // A pin is identified by its owner and its block's key.
@@ -55,7 +58,8 @@ class TimedPins {
   // mutex_ guards the members below.
   std::map<Name, Pin> pins_;
   Queue queue_;
-  std::map<const Namespace*, Soft> soft_;  // Only namespaces with soft pins have an entry.
+  std::map<const Namespace*, Soft> soft_;       // Only namespaces with soft pins have an entry.
+  std::map<const Namespace*, uint64_t> bytes_;  // Only namespaces with pinned bytes have an entry.
   size_t sweep_at_ = kSweepMin;
 };
 

@@ -6,7 +6,7 @@
 #include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
 #include "transfer/get_in_steps.h"
-#include "transfer/group_match.h"
+#include "transfer/written_prefix.h"
 #include "values/chain.h"
 
 namespace kvstore {
@@ -152,13 +152,17 @@ GetOutcome LocalTransport::get(KeySpan keys, const Memories& blocks, ByteRange r
 
 GetOutcome LocalTransport::get_whole(KeySpan keys, const Memories& blocks, ByteRange range,
                                      const CallLimits& limits) {
-  const auto get = [&](auto some, auto& into, auto& own) {
-    return get_step(some, into, range, own);
+  const auto slices = [](const Memories& into, const CallLimits& own) {
+    return even_slices(lengths_of(into), 1, slice_bytes_max(into, own));
+  };
+  const auto get = [&](KeySpan asked, const Memories& into, const CallLimits& own) {
+    return get_step(asked, into, range, own);
   };
   const auto make_touch = [this] {
-    return [this](KeySpan all, const CallLimits&) { apply(KeyOperation::kTouch, all); };
+    return [this](KeySpan all, const CallLimits&, bool) { apply(KeyOperation::kTouch, all); };
   };
-  return get_in_steps({get, make_touch, node_->copier(), *this}, keys, blocks, limits);
+  return get_in_steps({slices, get, make_touch, node_->copier().window(), *this}, keys, blocks,
+                      limits);
 }
 
 GetOutcome LocalTransport::get_step(KeySpan keys, const Memories& blocks, ByteRange range,
@@ -223,27 +227,38 @@ Matched LocalTransport::leading_run(KeySpan keys, uint16_t ranks) {
 }
 
 Matched LocalTransport::match(KeySpan keys, size_t skip, uint16_t ranks) {
-  Matched matched = count_match(keys.subspan(skip), ranks);
+  Matched matched = leading_run(keys.subspan(skip), ranks);
+  count_match(keys.subspan(skip), matched);
   if (node_->planner().on())
     node_->planner().add({{keys.begin(), keys.end()}, false, static_cast<uint32_t>(skip)},
                          monotonic_now());
   return matched;
 }
 
-Matched LocalTransport::match_first_group(const wire::MatchGroups& question, KeySpan keys) {
-  Matched matched = count_match(keys, question.groups.front().sizes.front());
+wire::GroupsMatched LocalTransport::match_groups(const wire::MatchGroups& question) {
+  std::vector<BlockKey> own_keys;
+  Matched leading{};
+  wire::GroupsMatched matched = match_groups_by_keys(*this, question, [&](KeySpan keys) {
+    own_keys.assign(keys.begin(), keys.end());
+    return leading = leading_run(keys, question.groups.front().sizes.front());
+  });
+  if (!question.counted || question.groups.empty()) return matched;
+  const WrittenPrefix prefix = written_prefix(std::move(own_keys), matched.writers.front(),
+                                              question.groups.front().sizes.front());
+  const KeySpan of_other_sizes = KeySpan(prefix.keys).first(prefix.blocks).subspan(leading.blocks);
+  leading.on_disk += leading_run(of_other_sizes, 1).on_disk;
+  leading.blocks = prefix.blocks;
+  count_match(prefix.keys, leading);
   if (node_->planner().on() && fits_message(question.keys, question.groups))
     node_->planner().add(prompt_of_groups(question.keys, question.groups, 0), monotonic_now());
   return matched;
 }
 
-Matched LocalTransport::count_match(KeySpan asked, uint16_t ranks) {
+void LocalTransport::count_match(KeySpan asked, const Matched& matched) {
   Blocks& blocks = node_->blocks();
-  Matched matched = leading_run(asked, ranks);
   blocks.table.counters().requested.fetch_add(asked.size(), std::memory_order_relaxed);
   blocks.table.counters().hits.fetch_add(matched.blocks, std::memory_order_relaxed);
   node_->hit_stats().count(*hit_stats_, asked, matched.blocks, matched.on_disk, monotonic_now());
-  return matched;
 }
 
 bool LocalTransport::try_add_counters(const wire::ClientCounters& client_counters) {

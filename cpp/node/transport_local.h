@@ -64,10 +64,7 @@ class LocalTransport final : public Transport {
   GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range,
                  const CallLimits& limits) override;
   Matched match(KeySpan keys, size_t skip, uint16_t ranks) override;
-  wire::GroupsMatched match_groups(const wire::MatchGroups& question) override {
-    return match_groups_by_keys(*this, question,
-                                [&](KeySpan keys) { return match_first_group(question, keys); });
-  }
+  wire::GroupsMatched match_groups(const wire::MatchGroups& question) override;
   std::vector<bool> match_each(KeySpan keys) override { return exists(keys); }
   wire::Explained explain(KeySpan keys, uint16_t ranks) override;
   wire::Watched watch(KeySpan keys) override;
@@ -134,7 +131,6 @@ class LocalTransport final : public Transport {
   void end() override;
 
  private:
-  Matched match_first_group(const wire::MatchGroups& question, KeySpan keys);
   // Copies the leased blocks to the caller's memory. If done[i] is set, block i was copied earlier.
   GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                   const CallLimits& limits, const std::vector<bool>& done);
@@ -142,8 +138,8 @@ class LocalTransport final : public Transport {
                        const CallLimits& limits);
   GetOutcome get_step(KeySpan keys, const Memories& blocks, ByteRange range,
                       const CallLimits& limits);
-  GpuSlots gpu_slots() { return {node_->segment().data(), node_->pin().bytes()}; }
-  Matched count_match(KeySpan asked, uint16_t ranks);
+  GpuSlots gpu_slots() { return {node_->segment().data(), node_->pin().bytes(), false, true}; }
+  void count_match(KeySpan asked, const Matched& matched);
   Matched leading_run(KeySpan keys, uint16_t ranks);
   bool pin(const BlockKey& key, bool keep, PinLimit limit);
   void wait_journaled(Nanos timeout = 0);

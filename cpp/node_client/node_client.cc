@@ -5,6 +5,7 @@
 #include <system_error>
 
 #include "gpu/gpu_call.h"
+#include "node_client/shared_reads.h"
 #include "transfer/copy_blocks.h"
 #include "transfer/get_in_steps.h"
 #include "transfer/gpu_blocks.h"
@@ -434,37 +435,72 @@ std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
   return {held.held.begin(), held.held.end()};
 }
 
-GetOutcome NodeClient::get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
-                           const CallLimits& limits) {
-  const auto get_step = [&](KeySpan asked, const Memories& into, const CallLimits& own) {
-    return path_for(into).get(asked, into, range, own);
+GetOutcome NodeClient::get(KeySpan keys, const Memories& blocks, ByteRange range,
+                           const CallLimits& limits, NodeClient* near) {
+  if (near != nullptr && gpu_of(blocks) != nullptr) near->use_gpu(gpu_of(blocks)->device());
+  const bool staged = must_stage(blocks, range);
+  const auto slices = [&](const Memories& into, const CallLimits& own) {
+    return path().slices(into, staged || near != nullptr, own);
+  };
+  const auto fetch = [&](KeySpan asked, const Memories& into, const CallLimits& own) {
+    const auto get_alone = [&](KeySpan left, const Memories& targets) {
+      return get_slice(left, targets, range, staged, own);
+    };
+    return near == nullptr ? get_alone(asked, into)
+                           : get_shared(*this, *near, asked, into, range, own, get_alone);
   };
   // A failed touch is ignored, because it affects only the eviction order.
   const auto make_touch = [this] {
-    return [session = session_](KeySpan all, const CallLimits& own) {
-      const wire::Apply message{static_cast<uint8_t>(KeyOperation::kTouch),
-                                {all.begin(), all.end()}};
-      wire::Applied applied;
+    return [session = session_](KeySpan all, const CallLimits& own, bool waits) {
+      wire::Apply message{static_cast<uint8_t>(KeyOperation::kTouch), {all.begin(), all.end()}};
       const Nanos until = std::min(own.for_chunk().deadline, session->default_wait().deadline);
-      session->ask(message, &applied, {until, own.cancelled}, true);
+      Exchange exchange(*session, {until, own.cancelled});
+      // The version is read only now, since taking a connection may have begun a new session.
+      message.quiet = !waits && session->wire_version() >= 6;
+      wire::Applied applied;
+      message.quiet ? exchange.send(message) : exchange.call(message, &applied, true);
     };
   };
   const auto get = [&](KeySpan asked, const Memories& into, const CallLimits& own) {
-    return get_in_steps({get_step, make_touch, copier(), *this}, asked, into, own);
+    return get_in_steps({slices, fetch, make_touch, copier_->window(), *this}, asked, into, own);
   };
-  if (gpu_of(blocks) == nullptr) return get(keys, blocks, limits);
-  if (!must_stage(blocks, range)) return get_to_gpu(keys, blocks, limits, get);
-  return fill_staged(blocks, limits, [&](size_t first, auto& on_host, auto& own) {
-    return get(keys.subspan(first, on_host.size()), on_host, own);
-  });
+  return gpu_of(blocks) == nullptr || staged ? get(keys, blocks, limits)
+                                             : get_to_gpu(keys, blocks, limits, get);
+}
+
+GetOutcome NodeClient::get_slice(KeySpan keys, const Memories& blocks, ByteRange range, bool staged,
+                                 const CallLimits& limits) {
+  const auto get = [&](const Memories& into) {
+    return path_for(into).get(keys, into, range, limits);
+  };
+  return staged ? fill_staged(blocks, get) : get(blocks);
 }
 
 GetOutcome NodeClient::read(LeaseBatch& leases, size_t first, const Memories& blocks,
                             ByteRange range, const CallLimits& limits) {
-  const auto read = [&](size_t from, const Memories& into, const CallLimits& own) {
-    return path_for(into).read(static_cast<RemoteLeases&>(leases), first + from, into, range, own);
+  const bool staged = must_stage(blocks, range);
+  const Slicing slicing = path().slices(blocks, staged, limits);
+  if (const auto too_small =
+          slicing.next ? find_too_small(leases, first, blocks, range) : std::nullopt) {
+    GetOutcome none = GetOutcome::all(blocks.size(), Status::kMiss);
+    none.too_small = too_small;
+    return none;
+  }
+  const auto fetch = [&](size_t from, const Memories& some, const CallLimits& own) {
+    const auto read = [&](const Memories& into) {
+      return path_for(into).read(static_cast<RemoteLeases&>(leases), first + from, into, range,
+                                 own);
+    };
+    return staged ? fill_staged(some, read) : read(some);
   };
-  return must_stage(blocks, range) ? fill_staged(blocks, limits, read) : read(0, blocks, limits);
+  return get_in_slices(copier_->window(), slicing, blocks, limits, fetch);
+}
+
+// The copy threads move the slices of shared memory and RDMA, so these need no further lanes.
+Slicing DataPath::slices(const Memories& blocks, bool staged, const CallLimits& limits) {
+  if (!staged) return even_slices(lengths_of(blocks), 1, slice_bytes_max(blocks, limits));
+  return even_slices(lengths_of(blocks), std::max<size_t>(kStagedLanes, client_.copier().threads()),
+                     kSliceBytesMax);
 }
 
 GetOutcome DataPath::get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
@@ -515,10 +551,15 @@ std::shared_ptr<RemoteLeases> NodeClient::leases_of(wire::Leased answer, uint64_
 
 std::shared_ptr<RemoteLeases> NodeClient::lease(std::span<const BlockKey> keys, size_t skip,
                                                 bool run, const Deadline& wait, Io* failed,
-                                                bool view, uint64_t ssd_bytes_max) {
-  wire::Lookup message{
-      {keys.begin(), keys.end()}, static_cast<uint32_t>(skip), run,          view, ssd_wait(wait),
-      session_->options().reader, session_->hands_over.load(), ssd_bytes_max};
+                                                bool view, uint64_t ssd_bytes_max, bool counts) {
+  wire::Lookup message{{keys.begin(), keys.end()},
+                       static_cast<uint32_t>(skip),
+                       run,
+                       view,
+                       ssd_wait(wait),
+                       counts ? session_->options().reader : 0,
+                       session_->hands_over.load(),
+                       ssd_bytes_max};
   wire::Leased answer;
   uint64_t incarnation = 0;
   *failed = session_->ask(message, &answer, wait, true, &incarnation);

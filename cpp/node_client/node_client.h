@@ -14,7 +14,7 @@
 #include "connection/exchange.h"
 #include "memory/copier.h"
 #include "node_client/session_pins.h"
-#include "transfer/transport.h"
+#include "transfer/slices.h"
 
 namespace kvstore {
 
@@ -59,6 +59,9 @@ class DataPath {
   virtual Status write(RemoteGrants& grants, const Memories& blocks, ByteRange range,
                        const CallLimits& limits) = 0;
 
+  // Cuts a get or read into slices, each of which is one call of the two methods below. If `staged`
+  // is set, each slice passes through a buffer in host memory.
+  virtual Slicing slices(const Memories& blocks, bool staged, const CallLimits& limits);
   virtual GetOutcome get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
                          const CallLimits& limits);
   virtual GetOutcome read(const RemoteLeases& leases, size_t first, const Memories& blocks,
@@ -127,7 +130,12 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   }
 
   GetOutcome get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
-                 const CallLimits& limits) override;
+                 const CallLimits& limits) override {
+    return get(keys, blocks, range, limits, nullptr);
+  }
+  // If `near` is not null, the blocks pass through that node of this host (shared_reads.h).
+  GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range, const CallLimits& limits,
+                 NodeClient* near);
   Matched match(std::span<const BlockKey> keys, size_t skip, uint16_t ranks) override;
   wire::GroupsMatched match_groups(const wire::MatchGroups& question) override;
   wire::Explained explain(KeySpan keys, uint16_t ranks) override;
@@ -204,18 +212,22 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
                        Status otherwise);
   // Builds a put's outcome from the node's reply to the commit of blocks [0, end).
   PutOutcome finish_put(RemoteGrants& grants, size_t end, Io io, wire::PutDone done);
+  // The node copies a block to a host that reads it often. It counts this read if `counts` is set.
   std::shared_ptr<RemoteLeases> lease(std::span<const BlockKey> keys, size_t skip, bool run,
                                       const Deadline& wait, Io* failed, bool view = false,
-                                      uint64_t ssd_bytes_max = 0);
+                                      uint64_t ssd_bytes_max = 0, bool counts = true);
   // Asks the node to check a block whose checksum did not match here.
   void complain(const RemoteLeases& leases, size_t item);
-
- private:
   // Returns the DataPath in use: shared memory or the network. The result can change after a
   // reconnection.
   DataPath& path() const { return session_->shares_memory() ? *shm_path_ : *network_path_; }
+  DataPath& shm_path() const { return *shm_path_; }
+
+ private:
   DataPath& path_for(const Memories& blocks) const;
   bool must_stage(const Memories& blocks, ByteRange range);
+  GetOutcome get_slice(KeySpan keys, const Memories& blocks, ByteRange range, bool staged,
+                       const CallLimits& limits);
   template <class Answer, class Message>
   Answer request(const Message& message, bool retry, Nanos timeout = 0,
                  uint64_t* incarnation = nullptr);

@@ -81,7 +81,7 @@ class ShmPath final : public DataPath {
       return GetOutcome::all(blocks.size(), Status::kUnavailable, true);
     uint8_t* const memory = leases.mapping == nullptr ? nullptr : use(*leases.mapping);
     const uint64_t pinned = memory == nullptr ? 0 : leases.mapping->pin().bytes();
-    const GpuSlots slots{memory, pinned};
+    const GpuSlots slots{memory, pinned, false, true};
     GetOutcome outcome =
         gpu_of(blocks) != nullptr
             ? read_to_gpu(slots, client_.copier(), leases, first, blocks, range, limits)

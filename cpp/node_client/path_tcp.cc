@@ -3,15 +3,17 @@
 // A put is split into chunks. For each chunk, the client reserves slots, sends the blocks, and
 // commits them. Where possible, it saves round trips by not waiting for replies between steps.
 //
-// A get is one request and its reply. A large batch is spread over several connections, and over
-// the node's network paths if it has several.
+// A get is one request and its reply for each slice (transfer/slices.h). A large transfer has one
+// lane for each connection, and the lanes take the node's network paths in turn.
 #include <algorithm>
 #include <memory>
 #include <numeric>
 #include <thread>
 
+#include "memory/host_limits.h"
 #include "node_client/node_client.h"
 #include "transfer/copy_blocks.h"
+#include "transfer/gpu_staging.h"
 #include "values/copy_loop.h"
 #include "values/crc32c.h"
 #include "values/timing.h"
@@ -21,8 +23,9 @@ namespace {
 
 // kSliceBytes is the number of bytes sent or received per system call.
 constexpr uint64_t kSliceBytes = uint64_t{1} << 20;
-// A transfer is split over several connections only if each gets at least this many bytes.
-constexpr uint64_t kConnectionBytesMin = uint64_t{4} << 20;
+// One stream carries about 3 GB/s, so a NIC of 400 Gbit/s needs 16 connections. Nodes before wire
+// version 6 accept only 1,024 connections by default, so a client opens fewer to them.
+constexpr size_t kConnectionsByDefault = 16, kConnectionsToOldNodes = 4;
 // A transfer is split over several paths only if each gets at least this many bytes.
 constexpr uint64_t kPathBytesMin = uint64_t{512} << 10;
 constexpr uint64_t kPutChunkBytesMin = uint64_t{2} << 20;
@@ -196,7 +199,7 @@ bool send_blocks(Exchange& exchange, GrantBatch& grants, std::span<const uint32_
 // Receives one reply with block data, and verifies the checksums.
 // REQUIRES: the caller has initialised the statuses in `outcome` to kOk.
 void receive_blocks(Exchange& exchange, std::span<const BlockMemory> blocks, ByteRange range,
-                    const Deadline& copy_wait, GetOutcome* outcome) {
+                    const CallLimits& limits, const Deadline& copy_wait, GetOutcome* outcome) {
   wire::Blocks answer;
   std::vector<Payload::Block> coming;
   std::vector<size_t> whose;  // coming[n] is a range of the block whose[n].
@@ -230,7 +233,7 @@ void receive_blocks(Exchange& exchange, std::span<const BlockMemory> blocks, Byt
     outcome->too_small = {answer.too_small, answer.blocks[answer.too_small].length};
   for (const size_t i : whose) outcome->bytes[i] = range.size(answer.blocks[i].length);
   // Switch to the deadline for receiving the blocks' bytes.
-  exchange.wait = copy_wait;
+  exchange.wait.deadline = std::max(exchange.wait.deadline, copy_wait.deadline);
   std::vector<size_t> num_checked(blocks.size());
   for (Payload payload(Flow::kIn, std::move(coming)); !payload.finished();) {
     const size_t incomplete = payload.block();
@@ -238,6 +241,11 @@ void receive_blocks(Exchange& exchange, std::span<const BlockMemory> blocks, Byt
       const Status failed = status_of(exchange.io());
       for (const size_t i : std::span(whose).subspan(incomplete)) outcome->statuses[i] = failed;
       return;
+    }
+    // On a slow link, slices that share it may each take longer than the idle timeout.
+    if (limits.idle_timeout != 0) {
+      limits.note_progress();
+      exchange.wait.deadline = limits.for_chunk().deadline;
     }
     payload.check([&](size_t block, uint64_t, uint32_t crc) {
       const size_t i = whose[block];
@@ -326,7 +334,7 @@ class TcpPath final : public DataPath {
     const std::vector<uint32_t> items = granted_items(grants);
     const uint64_t bytes = bytes_of(grants, items, {});
     if (items.empty() || early_end(limits) != Status::kOk ||
-        spread_of(Flow::kOut, bytes, items.size()).workers > 1)
+        slices_of_write(grants, items, {}).lanes > 1)
       return DataPath::write_and_commit(grants, blocks, limits);
     wire::PutDone done;
     Exchange exchange(session_, client_.copy_wait(limits));
@@ -349,12 +357,11 @@ class TcpPath final : public DataPath {
     const uint64_t bytes = bytes_of(grants, items, range);
     limits.yield_to_loads();
     CallLimits own = limits;
-    const Spread spread = spread_of(Flow::kOut, bytes, items.size());
-    // A save normally pauses while loads are running. A multi-threaded save must not pause, because
-    // it occupies threads that the loads need.
-    if (spread.workers > 1) own.yield_until = 0;
-    run(spread, [&](size_t first, size_t count, std::optional<size_t> path) {
-      const auto some = std::span(items).subspan(first, count);
+    const Slicing slicing = slices_of_write(grants, items, range);
+    // A save normally pauses while loads are running. A save in several lanes must not pause,
+    // because it occupies workers that the loads need.
+    if (slicing.lanes > 1) own.yield_until = 0;
+    const auto send = [&](std::span<const uint32_t> some, std::optional<size_t> path) {
       wire::Written written;
       Exchange exchange(session_, wait, true, path);
       do {
@@ -363,7 +370,18 @@ class TcpPath final : public DataPath {
       } while (exchange.fail_over());
       exchange.moved(Flow::kOut, bytes_of(grants, some, range));
       if (!exchange.ok()) failed.store(exchange.finish());
-    });
+    };
+    if (slicing.next) {
+      client_.copier().window().run({slicing.lanes, bytes, true}, [&](size_t lane) -> uint64_t {
+        const Slice next = failed.load() == Io::kDone ? slicing.next(lane) : Slice{};
+        const auto some = std::span(items).subspan(next.first, next.count);
+        if (some.empty()) return 0;
+        send(some, next.path);
+        return std::max<uint64_t>(1, bytes_of(grants, some, range));
+      });
+    } else if (!items.empty()) {
+      send(items, std::nullopt);
+    }
     if (failed.load() == Io::kDone) return Status::kOk;
     // The transfer failed, and the client cannot tell which bytes arrived. Clear all the checksums,
     // which marks the blocks as unwritten.
@@ -373,19 +391,23 @@ class TcpPath final : public DataPath {
 
   // ---- get
 
+  Slicing slices(const Memories& blocks, bool staged, const CallLimits& limits) override {
+    const size_t least = staged && session_.options().connections != 1 ? kStagedLanes : 1;
+    return slices_of(Flow::kIn, lengths_of(blocks), std::max(least, num_connections()),
+                     staged ? kSliceBytesMax : slice_bytes_max(blocks, limits));
+  }
+
   GetOutcome get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
                  const CallLimits& limits) override {
     if (range.stride != 0) return DataPath::get(keys, blocks, range, limits);
-    GetOutcome outcome = fetch(blocks, {}, limits, [&](size_t first, auto room) {
-      const auto some = keys.subspan(first, room.size());
-      return wire::Get{{some.begin(), some.end()},
-                       std::move(room),
-                       ssd_wait(client_.reply_wait(limits)),
-                       session_.options().reader,
-                       session_.hands_over.load(),
-                       false,
-                       limits.ssd_bytes_max};
-    });
+    GetOutcome outcome = fetch(blocks, {}, limits,
+                               wire::Get{{keys.begin(), keys.end()},
+                                         lengths_of(blocks),
+                                         ssd_wait(client_.reply_wait(limits)),
+                                         session_.options().reader,
+                                         session_.hands_over.load(),
+                                         false,
+                                         limits.ssd_bytes_max});
     for (size_t i = 0; i < keys.size(); ++i) {
       if (outcome.statuses[i] != Status::kCorrupt) continue;
       // Lease the corrupt block, because we need a lease id to report it to the node.
@@ -405,12 +427,9 @@ class TcpPath final : public DataPath {
     GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);
     outcome.too_small = find_too_small(leases, first, blocks, range);
     if (outcome.too_small) return outcome;
-    outcome = fetch(blocks, range, limits, [&](size_t from, auto room) {
-      return wire::Read{leases.id,       static_cast<uint32_t>(first + from),
-                        std::move(room), range.first,
-                        range.bytes,     false,
-                        range.stride};
-    });
+    outcome = fetch(blocks, range, limits,
+                    wire::Read{leases.id, static_cast<uint32_t>(first), lengths_of(blocks),
+                               range.first, range.bytes, false, range.stride});
     for (size_t i = 0; i < blocks.size(); ++i) {
       if (outcome.statuses[i] == Status::kCorrupt) client_.complain(leases, first + i);
     }
@@ -472,91 +491,80 @@ class TcpPath final : public DataPath {
     }
   }
 
-  // A Spread describes how a transfer is divided among connections.
-  struct Spread {
-    Flow flow;
-    uint64_t bytes;
-    size_t items, workers = 1;
-    // `paths` is set only if the transfer uses several network paths.
-    std::shared_ptr<NetworkPaths> paths{};
-    std::vector<size_t> worker_paths{};  // Worker i uses network path worker_paths[i].
-  };
-  Spread spread_of(Flow flow, uint64_t bytes, size_t items) const {
+  // Returns how many connections one transfer may use.
+  size_t num_connections() const {
     static const size_t cores = std::max(1U, std::thread::hardware_concurrency() / 2);
-    const auto worth = [&](uint64_t least, size_t most) {
-      return std::clamp<size_t>(std::min<size_t>(bytes / least, items), 1, most);
-    };
-    Spread spread{flow, bytes, items};
-    spread.workers =
-        worth(kConnectionBytesMin, std::min<size_t>(cores, session_.options().connections));
-    auto paths = worth(kPathBytesMin, 2) > 1 ? session_.tcp_paths() : nullptr;
-    const std::vector<size_t> near = paths ? paths->for_slices(flow) : std::vector<size_t>();
-    if (near.size() < 2) return spread;
-    spread.workers = std::max(spread.workers, worth(kPathBytesMin, near.size()));
-    for (size_t i = 0; i < spread.workers; ++i)
-      spread.worker_paths.push_back(near[i % near.size()]);
-    spread.paths = std::move(paths);
-    return spread;
+    // Threads beyond the cgroup's CPU quota would get the engine throttled.
+    static const size_t by_default =
+        std::clamp<size_t>(HostLimits().cpu_quota(), kConnectionsToOldNodes, kConnectionsByDefault);
+    size_t wanted = session_.options().connections;
+    if (wanted == 0) wanted = session_.wire_version() >= 6 ? by_default : kConnectionsToOldNodes;
+    return std::min(cores, wanted);
   }
 
-  // Calls work(first, count, path) for each slice of the blocks, in parallel.
-  void run(const Spread& spread,
-           const std::function<void(size_t, size_t, std::optional<size_t>)>& work) {
-    const size_t items = spread.items, shares = spread.workers;
-    if (spread.paths == nullptr) {
-      return client_.copier().run(shares, shares == 1, [&](size_t share) {
-        const size_t first = items * share / shares, end = items * (share + 1) / shares;
-        if (first < end) work(first, end - first, std::nullopt);
-      });
+  Slicing slices_of(Flow flow, std::span<const uint64_t> lengths, size_t lanes,
+                    uint64_t bytes_max) const {
+    // The blocks of all slices in flight must fit into the node's DRAM, also if they come from SSD.
+    if (lanes > 1) {
+      const uint64_t room = session_.pool_bytes() / 2;
+      lanes = std::clamp<uint64_t>(room / kSliceBytesMin, 1, lanes);
+      bytes_max = std::min(bytes_max, std::max(kSliceBytesMin, room / lanes));
     }
-    Slicer slicer(*spread.paths, spread.flow, spread.worker_paths, items, spread.bytes);
-    client_.copier().for_sockets().run(shares, false, [&](size_t worker) {
-      for (auto slice = slicer.next(worker); slice.count > 0; slice = slicer.next(worker))
-        work(slice.first, slice.count, spread.worker_paths[worker]);
-    });
+    Slicing even = even_slices(lengths, lanes, bytes_max);
+    const uint64_t bytes = std::reduce(lengths.begin(), lengths.end());
+    const size_t paths_max = std::min<size_t>(bytes / kPathBytesMin, lengths.size());
+    const auto paths = paths_max > 1 ? session_.tcp_paths() : nullptr;
+    const std::vector<size_t> near = paths ? paths->for_slices(flow) : std::vector<size_t>();
+    if (near.size() < 2) return even;
+    std::vector<size_t> of_lane(std::max(even.lanes, std::min(paths_max, near.size())));
+    for (size_t lane = 0; lane < of_lane.size(); ++lane) of_lane[lane] = near[lane % near.size()];
+    const auto slicer =
+        std::make_shared<Slicer>(paths, flow, of_lane, lengths.size(), bytes, bytes_max);
+    return {of_lane.size(), [slicer](size_t lane) { return slicer->next(lane); }};
   }
 
-  // Reads the blocks from the node, using the `request` callback to build each message.
-  template <class MakeRequest>
+  Slicing slices_of_write(const GrantBatch& grants, std::span<const uint32_t> items,
+                          ByteRange range) const {
+    std::vector<uint64_t> lengths;
+    lengths.reserve(items.size());
+    for (const uint32_t item : items) lengths.push_back(range.size(grants.items[item].length));
+    return slices_of(Flow::kOut, lengths, num_connections(), UINT64_MAX);
+  }
+
+  // Sends a Get or a Read, and receives its blocks.
+  template <class Message>
   GetOutcome fetch(const Memories& blocks, ByteRange range, const CallLimits& limits,
-                   MakeRequest&& request) {
-    GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kUnavailable);
+                   Message message) {
+    GetOutcome outcome;
+    if (blocks.empty()) return outcome;
+    // If other slices keep all connections busy, their progress extends this slice's wait for one.
+    std::optional<Exchange> borrowed;
+    do {
+      borrowed.emplace(session_, client_.reply_wait(limits), true, limits.path);
+    } while (borrowed->io() == Io::kTimedOut && limits.idle_timeout != 0 && !limits.passed() &&
+             session_.answers());
+    Exchange& exchange = *borrowed;
     const Deadline copy_wait = client_.copy_wait(limits);
-    const std::vector<uint64_t> room = lengths_of(blocks);
-    std::mutex merging;
-    const Spread spread = spread_of(Flow::kIn, total_bytes(blocks), blocks.size());
-    run(spread, [&](size_t first, size_t count, std::optional<size_t> path) {
-      const auto own = std::span(blocks).subspan(first, count);
-      GetOutcome part;
-      // Start the reply timeout only now, because this task may have been waiting for a free
-      // thread.
-      Deadline wait = copy_wait;
-      wait.deadline = std::min(wait.deadline, client_.reply_wait(limits).deadline);
-      Exchange exchange(session_, wait, true, path);
-      const bool confirms = range.stride == 0 && gains_from_zero_copy(own);
-      do {
-        // A failed attempt may have left half a block in the caller's buffer. Clear the buffer, in
-        // case the retry no longer finds the block.
-        for (size_t i = 0; i < part.bytes.size(); ++i) {
-          if (part.bytes[i] > 0) zero(own[i]);
-        }
-        part = GetOutcome::all(count, Status::kOk);
-        auto message = request(first, slice(room, first, first + count));
-        message.confirms = confirms;
-        exchange.send(message);
-        receive_blocks(exchange, own, range, copy_wait, &part);
-        if (confirms && session_.wire_version() >= 3) exchange.confirm();
-      } while (exchange.fail_over());
-      exchange.moved(Flow::kIn, std::reduce(part.bytes.begin(), part.bytes.end()));
-      exchange.finish();
-      // A failed block may have been partly received. Zero it, so that the caller never sees
-      // incomplete or corrupt data.
-      for (size_t i = 0; i < count; ++i) {
-        if (part.statuses[i] != Status::kOk && std::exchange(part.bytes[i], 0) > 0) zero(own[i]);
+    message.confirms = range.stride == 0 && gains_from_zero_copy(blocks);
+    do {
+      // A failed attempt may have left half a block in the caller's buffer. Clear the buffer, in
+      // case the retry no longer finds the block.
+      for (size_t i = 0; i < outcome.bytes.size(); ++i) {
+        if (outcome.bytes[i] > 0) zero(blocks[i]);
       }
-      const std::lock_guard lock(merging);
-      outcome.merge(first, part);
-    });
+      outcome = GetOutcome::all(blocks.size(), Status::kOk);
+      exchange.send(message);
+      receive_blocks(exchange, blocks, range, limits, copy_wait, &outcome);
+      if (message.confirms && session_.wire_version() >= 3) exchange.confirm();
+    } while (exchange.fail_over());
+    exchange.moved(Flow::kIn, std::reduce(outcome.bytes.begin(), outcome.bytes.end()));
+    exchange.finish();
+    // A failed block may have been partly received. Zero it, so that the caller never sees
+    // incomplete or corrupt data.
+    for (size_t i = 0; i < blocks.size(); ++i) {
+      if (outcome.statuses[i] != Status::kOk && std::exchange(outcome.bytes[i], 0) > 0)
+        zero(blocks[i]);
+    }
     return outcome;
   }
 

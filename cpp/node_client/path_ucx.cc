@@ -206,6 +206,13 @@ class UcxPath final : public DataPath {
     return failed.load();
   }
 
+  Slicing slices(const Memories& blocks, bool staged, const CallLimits& limits) override {
+    const auto remote_memory = session_.remote_memory(session_.incarnation());
+    const bool by_tcp = remote_memory != nullptr && (staged || gpu_of(blocks) == nullptr) &&
+                        remote_memory->paths().for_slices(Flow::kIn).empty();
+    return by_tcp ? tcp_->slices(blocks, staged, limits) : DataPath::slices(blocks, staged, limits);
+  }
+
   GetOutcome read(const RemoteLeases& leases, size_t first, const Memories& blocks, ByteRange range,
                   const CallLimits& limits) override {
     GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);

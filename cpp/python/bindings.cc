@@ -363,12 +363,15 @@ py::tuple Store::put(const py::buffer& keys, const Buffers& buffers, size_t skip
   return to_python(outcome);
 }
 
-py::tuple Store::get(const py::buffer& keys, const Buffers& buffers, int64_t timeout_ns) {
+py::tuple Store::get(const py::buffer& keys, const Buffers& buffers, int64_t timeout_ns,
+                     const std::optional<SharedBy>& shared_by) {
   const Call call(*this);
   const std::vector<BlockKey> wanted = keys_to_get(keys, buffers);
   const Lent lent(*choice_, buffers, true);
   const GetOutcome outcome = call.run(should_release_gil(buffers), [&](auto& to) {
-    return get_blocks(to, wanted, buffers.blocks(), buffers.device(), {}, limits_for(timeout_ns));
+    CallLimits limits = limits_for(timeout_ns);
+    if (shared_by) limits.sharing = {shared_by->first, shared_by->second};
+    return get_blocks(to, wanted, buffers.blocks(), buffers.device(), {}, limits);
   });
   return to_python(outcome, buffers.blocks());
 }
@@ -515,7 +518,8 @@ PYBIND11_MODULE(_core, m) {
       .def("put", &Store::put, py::arg("keys"), py::arg("buffers"), py::arg("skip"),
            py::arg("chain"), py::arg("version"), py::arg("texts"), py::arg("timeout_ns"),
            py::arg("node") = "")
-      .def("get", &Store::get)
+      .def("get", &Store::get, py::arg("keys"), py::arg("buffers"), py::arg("timeout_ns"),
+           py::arg("shared_by") = py::none())
       .def("match", &Store::match)
       .def("exists", &Store::exists)
       .def("watch", &Store::watch)

@@ -139,6 +139,7 @@ pybind11::tuple to_python(const PutOutcome& outcome);
 pybind11::object to_python(const std::optional<Matched>& matched);
 pybind11::tuple to_python(const GetOutcome& outcome, const std::vector<BlockMemory>& blocks);
 pybind11::dict to_python(const wire::NodeState& state);
+void add_outcomes(const wire::NodeHealth& health, pybind11::dict* fields);
 pybind11::tuple to_python(const wire::DrainProgress& progress);
 // Decodes a string from a peer, replacing bytes that are not valid UTF-8.
 pybind11::object text_of_peer(const std::string& bytes);
@@ -224,7 +225,9 @@ class Store {
   pybind11::tuple put(const pybind11::buffer& keys, const Buffers& buffers, size_t skip, bool chain,
                       uint32_t version, const std::vector<std::string>& texts, int64_t timeout_ns,
                       const std::string& node);
-  pybind11::tuple get(const pybind11::buffer& keys, const Buffers& buffers, int64_t timeout_ns);
+  using SharedBy = std::pair<uint16_t, uint16_t>;  // These are the fields of a Sharing.
+  pybind11::tuple get(const pybind11::buffer& keys, const Buffers& buffers, int64_t timeout_ns,
+                      const std::optional<SharedBy>& shared_by);
   pybind11::object match(const pybind11::buffer& keys, size_t skip, uint16_t ranks);
   pybind11::bytes exists(const pybind11::buffer& keys);
   pybind11::tuple watch(const pybind11::buffer& keys);
@@ -249,7 +252,7 @@ class Store {
   std::shared_ptr<Transfer> get_async(const pybind11::buffer& keys,
                                       const std::shared_ptr<Buffers>& buffers, int64_t timeout_ns,
                                       const pybind11::object& owner, const Strided& strided,
-                                      bool idle_timeout);
+                                      bool idle_timeout, const std::optional<SharedBy>& shared_by);
   std::shared_ptr<Transfer> match_async(const pybind11::buffer& keys, size_t skip, uint16_t ranks,
                                         const pybind11::object& owner);
   // A GroupAsked describes one KV cache group in a prefix lookup, such as a model's sliding-window

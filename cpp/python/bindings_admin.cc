@@ -26,7 +26,8 @@ auto ask_at(const std::string& servers, const std::string& token, int64_t timeou
 // Returns the status of each node, and the cluster's totals. If the server is a node rather than a
 // master, only that node is listed.
 py::tuple nodes_at(const std::string& servers, const std::string& token, int64_t timeout_ns) {
-  const auto [admin, answer] = ask_at(servers, token, timeout_ns, std::mem_fn(&AdminClient::nodes));
+  const auto [admin, found] = ask_at(servers, token, timeout_ns, std::mem_fn(&AdminClient::nodes));
+  const wire::NodesAre& answer = found.listed;
   py::list nodes;
   for (const wire::ClusterNode& node : answer.nodes) {
     const auto at = std::ranges::find(answer.states, node.number, &wire::NodeState::number);
@@ -54,6 +55,7 @@ py::tuple nodes_at(const std::string& servers, const std::string& token, int64_t
     fields["restarting"] = std::ranges::count(answer.restarting, node.number) > 0;
     fields["absent"] = std::ranges::count(answer.absent, node.number) > 0;
     fields["suspect"] = node.suspect && !state.load.draining;
+    if (found.health) add_outcomes(*found.health, &fields);
     nodes.append(fields);
   }
   py::dict sums;

@@ -40,7 +40,8 @@ std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Tra
   try {
     // In an embedded store, a prefix lookup runs on the caller's thread. That is faster than waking
     // a worker.
-    transfer = transfers_->submit(std::move(work), kind == Kind::kMatch && local_, kind, chain);
+    transfer = transfers_->submit(std::move(work), kind == Kind::kMatch && local_, kind, chain,
+                                  kind == Kind::kLoad ? total_bytes(buffers->blocks()) : 0);
   } catch (const std::system_error& error) {
     raise_error("NotEnoughMemory", std::string("no thread for background calls: ") + error.what());
   }
@@ -110,7 +111,8 @@ std::shared_ptr<Transfer> Store::put_async(const py::buffer& keys,
 std::shared_ptr<Transfer> Store::get_async(const py::buffer& keys,
                                            const std::shared_ptr<Buffers>& buffers,
                                            int64_t timeout_ns, const py::object& owner,
-                                           const Strided& strided, bool idle_timeout) {
+                                           const Strided& strided, bool idle_timeout,
+                                           const std::optional<SharedBy>& shared_by) {
   const Call call(*this);
   const ByteRange range =
       strided ? ByteRange{(*strided)[0], (*strided)[1], (*strided)[2]} : ByteRange{};
@@ -121,6 +123,7 @@ std::shared_ptr<Transfer> Store::get_async(const py::buffer& keys,
   const auto job = std::make_shared<Job<std::vector<BlockKey>>>(choice_, *buffers, true,
                                                                 keys_to_get(keys, *buffers));
   CallLimits limits = transfers_->in_background(limits_for(timeout_ns), Kind::kLoad, idle_timeout);
+  if (shared_by) limits.sharing = {shared_by->first, shared_by->second};
   const auto work = [job, range, limits](Transfer& transfer) {
     const auto& blocks = job->buffers.blocks();
     transfer.get = transfer.cancelled.load()
@@ -247,7 +250,7 @@ void bind_async(py::module_& m, StoreClass& store) {
       .def("put_async", &Store::put_async, "keys"_a, "buffers"_a, "skip"_a, "chain"_a, "version"_a,
            "texts"_a, "timeout_ns"_a, "owner"_a, "idle_timeout"_a = false, "node"_a = "")
       .def("get_async", &Store::get_async, "keys"_a, "buffers"_a, "timeout_ns"_a, "owner"_a,
-           "strided"_a = py::none(), "idle_timeout"_a = false)
+           "strided"_a = py::none(), "idle_timeout"_a = false, "shared_by"_a = py::none())
       .def("match_async", &Store::match_async)
       .def("match_groups_async", &Store::match_groups_async)
       .def("exists_async", &Store::exists_async)

@@ -94,6 +94,13 @@ py::dict member_to_python(const MemberStatus& member) {
   fields["wire"] = node.version;
   fields["disks_full"] = member.disks_full;
   fields["has_copy_work"] = member.has_copy_work;
+  fields["restoring"] = member.restoring;
+  fields["crash_seen_s"] = member.crash_seen_at
+                               ? std::optional(static_cast<double>(*member.crash_seen_at) / 1e9)
+                               : std::nullopt;
+  add_outcomes(member.health, &fields);
+  fields["blocks_to_repair"] = member.health.blocks_to_repair;
+  fields["leaders"] = member.health.leaders;
   fields["keeps"] = node.keeps;
   fields["may_be_down"] = member.can_be_owed || !node.keeps;
   fields["revocations_seen"] = member.revocations_seen;
@@ -139,7 +146,8 @@ void bind_members(MasterClass& master) {
              const Nanos now = monotonic_now();
              wire::Complaints all = self.complaints.current(now);
              self.other_masters.add_complaints(&all, now);
-             return py::make_tuple(all.unreachable, all.blocking, all.failed_removals);
+             return py::make_tuple(all.unreachable, all.blocking, all.failed_removals,
+                                   all.failing_puts, all.failing_loads);
            })
       .def("failed_removals", [](const Master& self) { return self.complaints.failed_removals(); })
       .def("member_changes", &Master::member_changes)
@@ -169,6 +177,9 @@ void bind_membership(MasterClass& master) {
              return addresses;
            })
       .def("masters_heard_at", [](Master& self) { return self.other_masters.heard_at(); })
+      .def("health_note", [](Master& self) { return py::bytes(self.registry.health_note()); })
+      .def("set_health_note",
+           [](Master& self, const std::string& note) { self.registry.set_health_note(note); })
       .def("membership_fd", [](Master& self) { return self.registry.event_fd(); })
       .def("take_membership_writes",
            [](Master& self) {
@@ -280,6 +291,15 @@ py::dict to_python(const wire::NodeState& state) {
     copied[wire::kCopyReasonNames[i]] = state.copied_bytes[i];
   fields["copied_bytes"] = copied;
   return fields;
+}
+
+void add_outcomes(const wire::NodeHealth& health, py::dict* fields) {
+  const wire::Outcomes& recent = health.recent;
+  (*fields)["recent"] =
+      py::dict(py::arg("stored") = recent.stored, py::arg("refused") = recent.refused,
+               py::arg("dropped") = recent.dropped, py::arg("demoted") = recent.demoted,
+               py::arg("not_demoted") = recent.not_demoted, py::arg("corrupt") = recent.corrupt);
+  (*fields)["busy_bytes"] = health.busy_bytes;
 }
 
 void bind_master(py::module_& m) {

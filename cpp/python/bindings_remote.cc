@@ -261,11 +261,11 @@ class ServerHandle {
     check_fork(pid_);
     return membership_ == nullptr ? std::vector<size_t>() : membership_->outdated_disks();
   }
-  py::tuple drain(int64_t timeout_ns) {
+  py::tuple drain(int64_t timeout_ns, bool is_final) {
     check_fork(pid_);
     if (membership_ == nullptr) return to_python(wire::DrainProgress{wire::DrainStage::kNoMaster});
-    return to_python(
-        without_gil_if(true, [&] { return membership_->drain(deadline_after(timeout_ns)); }));
+    return to_python(without_gil_if(
+        true, [&] { return membership_->drain(deadline_after(timeout_ns), is_final); }));
   }
   py::dict pool_state() const {
     check_fork(pid_);
@@ -414,7 +414,7 @@ void bind_remote(py::module_& m, StoreClass& store) {
       .def("report_to", &ServerHandle::report_to, py::arg("master"), py::arg("token"),
            py::arg("advertise"), py::arg("copy_rate") = 0, py::arg("hot_fraction") = 0.0)
       .def("set_disks_full", &ServerHandle::set_disks_full)
-      .def("drain", &ServerHandle::drain, py::arg("timeout_ns"))
+      .def("drain", &ServerHandle::drain, py::arg("timeout_ns"), py::arg("is_final") = false)
       .def("pool_state", &ServerHandle::pool_state)
       .def("addresses", &ServerHandle::addresses)
       .def("epoch", &ServerHandle::epoch)

@@ -29,6 +29,7 @@ py::list uses(Master& master, bool own) {
     counts["dram_bytes"] = sum.use.dram;
     counts["ssd_bytes"] = sum.use.ssd;
     counts["pinned_bytes"] = sum.use.pinned;
+    counts["timed_pin_bytes"] = sum.timed_pin_bytes;
     counts["read_bytes"] = sum.read_bytes;
     counts["put_bytes"] = sum.put_bytes;
     counts["dram_evictions"] = sum.dram_evictions;
@@ -106,6 +107,7 @@ void bind_tenants(py::module_& m, MasterClass& master) {
   bind_revocations(master);
   master.def("uses", &uses, py::arg("own") = false)
       .def("set_quotas", &set_quotas)
+      .def("end_timed_pins", &Master::end_timed_pins)
       .def("calls_fd", [](Master& self) { return self.calls.event_fd(); })
       .def("take_calls", &take_calls)
       .def("answer_call", [](Master& self, uint64_t name,

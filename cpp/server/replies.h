@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "server/requests.h"
+#include "wire/wire_shared_reads.h"
 
 namespace kvstore {
 
@@ -53,6 +54,9 @@ Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message);
 // ---- copies between nodes (requests_copy.cc) ----------------------------------------------------
 Outcome serve_pull(const RequestContext& context, wire::Pull message);
 Outcome serve_drain(const RequestContext& context, const wire::Drain& message);
+
+// ---- reads that the ranks of this host share (requests_share.cc) --------------------------------
+Outcome serve_share(const RequestContext& context, wire::Share message, const Arrival& arrival);
 
 // ---- put (requests_put.cc) ----------------------------------------------------------------------
 // Validates a Write request, and returns either the memory that will receive its data or an error

@@ -332,6 +332,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   if (message.operation > static_cast<uint8_t>(last)) return refused("unknown operation in Apply");
   if (message.number != 0 && message.operation != static_cast<uint8_t>(KeyOperation::kUnpinOwn))
     return refused("only an unpin may be numbered");
+  if (message.quiet && message.operation != static_cast<uint8_t>(KeyOperation::kTouch))
+    return refused("only a touch may be quiet");
   if (message.hands_over) context.store->begin_handovers();
   Blocks& blocks = context.store->node().blocks();
   for (const BlockKey& key : message.replicas > 1 ? KeySpan(message.keys) : KeySpan())
@@ -374,7 +376,9 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
     }
     // Tell the masters right away that the blocks are gone.
     if (operation == KeyOperation::kRemove && applied.count > 0) node.report_rounds().wake();
-    return answer_with(applied);
+    Reply reply = reply_with(applied);
+    reply.none = message.quiet;
+    return answer(std::move(reply));
   };
   const bool waits = operation != KeyOperation::kTouch && !unpins && !context.store->quick();
   return waits || pins_in_quota ? on_another_thread(std::move(work)) : work();
@@ -398,6 +402,7 @@ Outcome usage(const RequestContext& context, const wire::Usage&) {
   wire::UsageIs message;
   for (const auto& [name, value] : report.counts) message.counts.push_back({name, value});
   message.pages = report.pages;
+  message.health = context.store->node().health(monotonic_now());
   return answer_with(message);
 }
 
@@ -506,6 +511,7 @@ class NodeService final : public Service {
   void lost() override { context_.store->session().end_copying(); }
   bool end_if_idle() override { return context_.store->session().end_all_if_idle(); }
   void end() override {
+    context_.store->node().shared_copies().forget(&context_.store->session());
     context_.store->session().end_all();
     context_.store->end();
   }
@@ -567,7 +573,7 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
       match, exists, serve_reserve, serve_reserve_more, serve_write, serve_commit, serve_put,
       lookup, redeem, get, read, release, make_view, ticket, verify, complain, apply, clear, list,
       usage, audit, leave, settle, serve_reach, serve_fetch, serve_pull, serve_drain, explain,
-      watch, chain, match_groups, client_counters);
+      watch, chain, match_groups, client_counters, serve_share);
   const bool carries = header.type == wire::Type::kWrite || header.type == wire::Type::kPut;
   if (!carries && header.payload_bytes > 0) return refused("this message type takes no payload");
   const auto type = static_cast<size_t>(header.type);

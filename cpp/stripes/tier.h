@@ -99,6 +99,8 @@ class Tier {
   // Briefly protects a block from eviction, as if it had just been put.
   virtual void protect(TierRef) {}
   virtual void read(std::span<const TierBlock> blocks, const TierReader& reader) = 0;
+  // Tells the tier whether a block that it has read had the right checksum.
+  virtual void note_checksum(TierRef, bool /*is_right*/) {}
   // Returns true if the eviction of this block should go ahead. A tier may cancel an eviction
   // because the block has just been used.
   virtual bool evicts(TierRef) const { return true; }

@@ -117,12 +117,7 @@ GetOutcome fill_blocks(Endpoint& transport, const Memories& blocks, const Device
     outcome.device_error = std::move(error);
     return outcome;
   }
-  if (limits.idle_timeout == 0) return fetch(0, blocks, limits);
-  const std::vector<uint64_t> lengths = lengths_of(blocks);
-  const auto end_of = [&](size_t first) { return chunk_end(lengths, first, kProgressBytes); };
-  return get_in_chunks(blocks.size(), limits, end_of, [&](size_t first, size_t end, auto& own) {
-    return fetch(first, slice(blocks, first, end), own);
-  });
+  return fetch(0, blocks, limits);
 }
 
 }  // namespace kvstore

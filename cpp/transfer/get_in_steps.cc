@@ -1,6 +1,6 @@
 #include "transfer/get_in_steps.h"
 
-#include <set>
+#include <numeric>
 
 namespace kvstore {
 namespace {
@@ -19,6 +19,20 @@ constexpr Nanos kStalledAfter = 5'000 * kMillisecond;
 constexpr Nanos kLastTouchTimeout = 500 * kMillisecond;
 constexpr std::chrono::milliseconds kStepRetryPause{2};
 
+GetOutcome get_sliced(const SteppedNode& node, KeySpan keys, const Memories& blocks,
+                      const CallLimits& limits) {
+  const Slicing slicing = node.slices(blocks, limits);
+  GetOutcome outcome =
+      get_in_slices(node.window, slicing, blocks, limits, [&](size_t first, auto& some, auto& own) {
+        return node.get_slice(keys.subspan(first, some.size()), some, own);
+      });
+  // A node that has failed would only delay the get's end.
+  if (slicing.next && limits.whole_get != nullptr &&
+      std::ranges::max(outcome.statuses) < Status::kUnavailable)
+    limits.whole_get->touch_at_end(node.endpoint, node.make_touch());
+  return outcome;
+}
+
 class Steps {
  public:
   Steps(const SteppedNode& node, KeySpan keys, const Memories& blocks, const CallLimits& limits,
@@ -36,25 +50,22 @@ class Steps {
   }
 
   void run() {
-    node_.copier.for_sockets().run(kStepsAtOnce, false, [this](size_t) {
-      try {
-        work();
-      } catch (...) {
-        const std::lock_guard lock(mutex_);
-        failure_ = std::current_exception();
-      }
-    });
-    if (failure_) std::rethrow_exception(failure_);
+    uint64_t bytes = 0;
+    for (const size_t item : left_) bytes += blocks_[item].bytes();
+    node_.window.run({kStepsAtOnce, bytes}, [this](size_t) { return step(); });
+    outcome_.left_on_ssd = unread_status_ == Status::kMiss && !outcome_.too_small &&
+                           std::ranges::count(outcome_.statuses, kDeferred) > 0;
     std::ranges::replace(outcome_.statuses, kDeferred, unread_status_);
   }
 
  private:
-  void work() {
-    for (auto items = next_items(); !items.empty(); items = next_items()) {
-      const GetOutcome got =
-          node_.get(pick(keys_, items), pick(std::span(blocks_), items), limits_);
-      if (!take(items, got)) std::this_thread::sleep_for(kStepRetryPause);
-    }
+  uint64_t step() {
+    const std::vector<size_t> items = next_items();
+    if (items.empty()) return 0;
+    const GetOutcome got =
+        get_sliced(node_, pick(keys_, items), pick(std::span(blocks_), items), limits_);
+    if (!take(items, got)) std::this_thread::sleep_for(kStepRetryPause);
+    return std::max<uint64_t>(1, std::reduce(got.bytes.begin(), got.bytes.end()));
   }
 
   Nanos time_left() const { return limits_.for_chunk().deadline - monotonic_now(); }
@@ -64,8 +75,7 @@ class Steps {
     const std::lock_guard lock(mutex_);
     if (stopped) unread_status_ = Status::kCancelled;
     std::vector<size_t> items;
-    if (unread_status_ != Status::kMiss || failure_ || outcome_.too_small ||
-        time_left() <= time_for_copies_)
+    if (unread_status_ != Status::kMiss || outcome_.too_small || time_left() <= time_for_copies_)
       return items;
     const uint64_t pool_bytes = node_.endpoint.pool_bytes();
     const uint64_t bytes_max =
@@ -109,17 +119,22 @@ class Steps {
   // unread_status_ is the status for any blocks that are still on SSD when the get ends.
   Status unread_status_ = Status::kMiss;
   Nanos stall_deadline_ = kNever;
-  std::exception_ptr failure_;
 };
 
 }  // namespace
 
+void WholeGet::touch_at_end(const Endpoint& node, const Touch& touch) {
+  const std::lock_guard lock(mutex_);
+  nodes_.try_emplace(&node, touch);
+}
+
 void WholeGet::begin_steps(const Endpoint& node, const Touch& touch, size_t num_asked,
                            const CallLimits& limits) {
+  touch_at_end(node, touch);
   std::unique_lock lock(mutex_);
-  const auto [at, is_new] = nodes_.try_emplace(&node, touch);
+  const bool is_new = stepping_.insert(&node).second;
   lock.unlock();
-  if (is_new && num_asked < keys_.size()) at->second(keys_, limits);
+  if (is_new && num_asked < keys_.size()) touch(keys_, limits, true);
 }
 
 // After a get, LRU would evict the prompt's first blocks first, although they are the most useful.
@@ -129,7 +144,7 @@ void WholeGet::end(const CallLimits& limits) {
     // Use a short timeout, because this call only updates the eviction order.
     CallLimits brief = limits.for_chunk();
     brief.deadline = std::min(brief.deadline, monotonic_now() + kLastTouchTimeout);
-    if (early_end(brief) == Status::kOk) touch(keys_, brief);
+    if (early_end(brief) == Status::kOk) touch(keys_, brief, false);
   }
 }
 
@@ -138,7 +153,7 @@ GetOutcome get_in_steps(const SteppedNode& node, KeySpan keys, const Memories& b
   const Nanos timeout = limits.for_chunk().deadline - monotonic_now();
   CallLimits first = limits;
   first.ssd_bytes_max = kSsdStepBytes;
-  GetOutcome outcome = node.get(keys, blocks, first);
+  GetOutcome outcome = get_sliced(node, keys, blocks, first);
   if (std::ranges::count(outcome.statuses, kDeferred) == 0) return outcome;
   if (limits.whole_get != nullptr)
     limits.whole_get->begin_steps(node.endpoint, node.make_touch(), keys.size(), limits);

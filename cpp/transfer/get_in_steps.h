@@ -5,16 +5,16 @@
 // those in DRAM, and marks the rest as recently used. A block also stays on SSD if the node has no
 // free DRAM for it.
 //
-// Several threads fetch the blocks that are on SSD, a few MiB per request. This keeps the disks
-// busy while a thread is copying. Each thread releases its leases between requests.
+// Several lanes of the window fetch the blocks that are on SSD, a few MiB per request. This keeps
+// the disks busy while a lane is copying. Each lane releases its leases between requests.
 //
 // Threads: any thread may start a get.
 #pragma once
 
 #include <map>
+#include <set>
 
-#include "memory/copier.h"
-#include "transfer/transport.h"
+#include "transfer/slices.h"
 
 namespace kvstore {
 
@@ -22,29 +22,35 @@ namespace kvstore {
 // a clearer name for that case. It occurs only if the request sets CallLimits::ssd_bytes_max.
 inline constexpr Status kDeferred = Status::kOutOfSpace;
 
-// Loading blocks from SSD evicts other blocks, which the same get may still need. This class
-// protects them by marking all the requested blocks as recently used.
+// A node orders the blocks of one request so that it evicts a prompt from its end. WholeGet restores
+// that order at each node that a get has asked in several requests.
 class WholeGet {
  public:
-  using Touch = std::function<void(KeySpan, const CallLimits&)>;
+  // Unless `waits` is true, a Touch may return before the node has applied it.
+  using Touch = std::function<void(KeySpan, const CallLimits&, bool waits)>;
   explicit WholeGet(KeySpan keys) : keys_(keys) {}
+  void touch_at_end(const Endpoint& node, const Touch& touch);
+  // Loading blocks from SSD evicts others, which the same get may still need. This method protects
+  // them by marking all the requested blocks as recently used.
   void begin_steps(const Endpoint& node, const Touch& touch, size_t num_asked,
                    const CallLimits& limits);
   void end(const CallLimits& limits);
 
  private:
   const KeySpan keys_;
-  std::mutex mutex_;
-  std::map<const Endpoint*, Touch> nodes_;  // mutex_ guards this map.
+  std::mutex mutex_;  // This mutex guards the members below.
+  std::map<const Endpoint*, Touch> nodes_;
+  std::set<const Endpoint*> stepping_;
 };
 
 // SteppedNode gives get_in_steps() access to the node that it reads from.
 struct SteppedNode {
-  std::function<GetOutcome(KeySpan, const Memories&, const CallLimits&)> get;
+  std::function<Slicing(const Memories&, const CallLimits&)> slices;
+  std::function<GetOutcome(KeySpan, const Memories&, const CallLimits&)> get_slice;
   // make_touch returns a callback that marks blocks as recently used on this node. The callback
   // must stay valid until WholeGet::end(), which runs after get_in_steps() returns.
   std::function<WholeGet::Touch()> make_touch;
-  Copier& copier;
+  Window& window;
   Endpoint& endpoint;
 };
 

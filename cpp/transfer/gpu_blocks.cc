@@ -6,11 +6,12 @@
 #include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
 #include "transfer/gpu_staging.h"
+#include "transfer/slices.h"
 
 namespace kvstore {
 namespace {
 
-// One request moves at most this many bytes to or from the GPU. A request this large does not
+// One request moves at most this many bytes from the GPU. A request this large does not
 // trigger the idle timeout, because each GPU copy within it counts as progress.
 constexpr uint64_t kGpuChunkBytes = uint64_t{1} << 30;
 // A load copies this much to the GPU at a time. The size is large, because the link to the GPU is
@@ -97,6 +98,7 @@ void read_direct(GpuSlots slots, std::span<const std::optional<Found>> items,
   GpuCall& call = *gpu_of(blocks);
   CallStream stream(call);
   const FlatStride flat{range.stride == 0 ? 0 : range.bytes, range.stride};
+  const bool checks = !slots.on_gpu && (!slots.is_pool || call.device().paths().checks_local_loads);
   while (!left.empty()) {
     const auto moving =
         take_slice(left, kLoadSliceBytes, [&](size_t i) { return outcome->bytes[i]; });
@@ -105,7 +107,7 @@ void read_direct(GpuSlots slots, std::span<const std::optional<Found>> items,
       std::vector<BlockSpan> spans;
       for (const size_t i : moving)
         add_spans(slots, items[i]->extents, items[i]->length, range, blocks[i], at, &spans);
-      if (stream.move(spans, flat, GpuFlow::kToGpu) && !slots.on_gpu) {
+      if (stream.move(spans, flat, GpuFlow::kToGpu) && checks) {
         for (const size_t i :
              find_corrupt(slots.memory, call.device().checkers(), items, moving, range))
           outcome->fail(i, Status::kCorrupt);
@@ -169,14 +171,19 @@ GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases,
     if (outcome.statuses[i] == Status::kCorrupt) wipe(blocks[i]);
   }
   if (staged.empty()) return outcome;
-  const auto fetch = [&](size_t from, const Memories& on_host, auto& own) {
+  const auto fetch = [&](size_t from, const Memories& on_gpu, const CallLimits& own) {
     LeaseBatch some;
-    some.items = pick(items, std::span(staged).subspan(from, on_host.size()));
-    return read_range(some, on_host, range, true, [&](size_t i, auto& into, ByteRange bytes) {
+    some.items = pick(items, std::span(staged).subspan(from, on_gpu.size()));
+    const auto read = [&](size_t i, const Memories& into, ByteRange bytes) {
       return read_blocks(slots.memory, copier, some, i, into, bytes, own, at);
-    });
+    };
+    return fill_staged(
+        on_gpu, [&](auto& on_host) { return read_range(some, on_host, range, true, read); }, at);
   };
-  const GetOutcome rest = fill_staged(pick(std::span(blocks), staged), limits, fetch, at);
+  const Memories targets = pick(std::span(blocks), staged);
+  const GetOutcome rest =
+      get_in_slices(copier.window(), even_slices(lengths_of(targets), kStagedLanes, kSliceBytesMax),
+                    targets, limits, fetch);
   for (size_t i = 0; i < staged.size(); ++i) outcome.merge(staged[i], rest, i);
   return outcome;
 }
@@ -199,30 +206,27 @@ PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const M
 // lacked the DRAM or the time to load them from SSD.
 GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& limits,
                       const GetWhole& get) {
-  const std::vector<uint64_t> lengths = lengths_of(blocks);
-  const auto end_of = [&](size_t first) { return chunk_end(lengths, first, kGpuChunkBytes); };
-  return get_in_chunks(blocks.size(), limits, end_of, [&](size_t first, size_t end, auto&) {
-    GetOutcome outcome = GetOutcome::all(end - first, Status::kUnavailable);
-    ItemList asked(end - first);
-    std::iota(asked.begin(), asked.end(), first);
-    while (!gpu_of(blocks)->failed()) {
-      const std::vector<BlockMemory> targets = pick(std::span(blocks), asked);
-      const GetOutcome got = get(pick(keys, asked), targets, limits);
-      // Collect the misses for a retry. Before wire version 5, a node with full DRAM reports blocks
-      // on SSD as misses.
-      ItemList missed;
-      for (size_t i = 0; i < asked.size(); ++i) {
-        outcome.merge(asked[i] - first, got, i);
-        if (got.statuses[i] == Status::kMiss) missed.push_back(asked[i]);
-      }
-      if (missed.empty() || got.too_small || total_bytes(targets) <= kProgressBytes ||
-          std::ranges::count(got.statuses, Status::kOk) == 0)
-        break;
-      if (early_end(limits) != Status::kOk) break;
-      asked = std::move(missed);
+  GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kUnavailable);
+  ItemList asked(blocks.size());
+  std::iota(asked.begin(), asked.end(), 0);
+  while (!gpu_of(blocks)->failed()) {
+    const std::vector<BlockMemory> targets = pick(std::span(blocks), asked);
+    const GetOutcome got = get(pick(keys, asked), targets, limits);
+    // Collect the misses for a retry. Before wire version 5, a node with full DRAM reports blocks
+    // on SSD as misses.
+    ItemList missed;
+    for (size_t i = 0; i < asked.size(); ++i) {
+      outcome.merge(asked[i], got, i);
+      if (got.statuses[i] == Status::kMiss) missed.push_back(asked[i]);
     }
-    return outcome;
-  });
+    outcome.left_on_ssd = got.left_on_ssd;  // A retry may have fetched what was left before.
+    if (missed.empty() || got.too_small || total_bytes(targets) <= kProgressBytes ||
+        std::ranges::count(got.statuses, Status::kOk) == 0)
+      break;
+    if (early_end(limits) != Status::kOk) break;
+    asked = std::move(missed);
+  }
+  return outcome;
 }
 
 }  // namespace kvstore

@@ -29,6 +29,7 @@ struct GpuSlots {
   // If true, `memory` is GPU memory, which the CPU cannot read. The functions in this file then
   // leave all checksum work to the caller.
   bool on_gpu = false;
+  bool is_pool = false;  // If true, `memory` is the pool of a node on this host.
 };
 
 // Copies blocks from the GPU into the store, and saves their checksums. `at` is the starting offset

@@ -9,7 +9,7 @@
 namespace kvstore {
 namespace {
 
-// A GPU transfer with a short idle timeout uses chunks of this size, so that each finishes in time.
+// A save with a short idle timeout uses chunks of this size, so that each finishes in time.
 constexpr uint64_t kStagedBytesMin = uint64_t{8} << 20;
 // Large chunks need fewer GPU copies, and keep all of a client's connections busy.
 constexpr uint64_t kStagedBytesMax = uint64_t{32} << 20;
@@ -28,13 +28,13 @@ struct StagedChunk {
 // The Staging class double-buffers the copies between host and GPU for one thread.
 class Staging {
  public:
-  Staging(const Memories& blocks, const CallLimits& limits)
+  Staging(const Memories& blocks, GpuFlow flow, const CallLimits& limits)
       : blocks_(blocks),
         lengths_(lengths_of(blocks)),
         chunk_bytes_(limits.idle_timeout != 0 && limits.idle_timeout < kLongIdleTimeout
                          ? kStagedBytesMin
                          : std::clamp(total_bytes(blocks) / 4, kStagedBytesMin, kStagedBytesMax)),
-        stream_(*gpu_of(blocks)) {}
+        stream_(*gpu_of(blocks), flow == GpuFlow::kFromGpu) {}
 
   size_t end_of(size_t first) const { return chunk_end(lengths_, first, chunk_bytes_); }
 
@@ -122,26 +122,23 @@ std::vector<bool> find_and_touch_stored(Transport& transport, const PutRequest& 
 
 }  // namespace
 
-GetOutcome fill_staged(const Memories& blocks, const CallLimits& limits, const Fetch& fetch,
-                       uint64_t at) {
-  Staging staging(blocks, limits);
-  const auto end_of = [&](size_t first) { return staging.end_of(first); };
-  return get_in_chunks(blocks.size(), limits, end_of, [&](size_t first, size_t end, auto& own) {
-    const std::optional<StagedChunk> chunk = staging.take(first, end);
-    if (!chunk) return GetOutcome::all(end - first, Status::kUnavailable);
-    GetOutcome part = fetch(first, chunk->on_host, own);
-    std::vector<uint64_t> arrived(end - first);
-    for (size_t i = 0; i < arrived.size() && !part.too_small; ++i)
-      arrived[i] = part.statuses[i] == Status::kOk ? part.bytes[i] : 0;
-    staging.begin(*chunk, arrived, GpuFlow::kToGpu, at);
-    return part;
-  });
+GetOutcome fill_staged(const Memories& blocks,
+                       const std::function<GetOutcome(const Memories&)>& fetch, uint64_t at) {
+  Staging staging(blocks, GpuFlow::kToGpu, {});
+  const std::optional<StagedChunk> chunk = staging.take(0, blocks.size());
+  if (!chunk) return GetOutcome::all(blocks.size(), Status::kUnavailable);
+  GetOutcome outcome = fetch(chunk->on_host);
+  std::vector<uint64_t> arrived(blocks.size());
+  for (size_t i = 0; i < arrived.size() && !outcome.too_small; ++i)
+    arrived[i] = outcome.statuses[i] == Status::kOk ? outcome.bytes[i] : 0;
+  staging.begin(*chunk, arrived, GpuFlow::kToGpu, at);
+  return outcome;
 }
 
 PutOutcome put_staged(Transport& transport, const PutRequest& request, const Memories& blocks,
                       const CallLimits& limits) {
   const std::vector<bool> held = find_and_touch_stored(transport, request);
-  Staging staging(blocks, limits);
+  Staging staging(blocks, GpuFlow::kFromGpu, limits);
   // Keep new blocks and already stored blocks in separate chunks. Only the new ones need to be
   // copied from the GPU.
   const auto end_of = [&](size_t first) {
@@ -164,7 +161,7 @@ PutOutcome put_staged(Transport& transport, const PutRequest& request, const Mem
 
 Status write_staged(const Memories& blocks, bool at_once, const CallLimits& limits,
                     const WriteStaged& write) {
-  Staging staging(blocks, limits);
+  Staging staging(blocks, GpuFlow::kFromGpu, limits);
   const auto end_of = [&](size_t first) {
     return at_once || first == blocks.size() ? blocks.size() : staging.end_of(first);
   };
@@ -180,7 +177,7 @@ Status write_staged(const Memories& blocks, bool at_once, const CallLimits& limi
 
 void wipe(const BlockMemory& block) {
   if (block.gpu() == nullptr) return zero(block);
-  fill_staged({block}, {}, [](size_t, const Memories& on_host, const CallLimits&) {
+  fill_staged({block}, [](const Memories& on_host) {
     zero(on_host[0]);
     return GetOutcome{{Status::kOk}, {on_host[0].bytes()}, {}};
   });

@@ -1,6 +1,6 @@
-// These functions copy GPU blocks through two page-locked host buffers. The CPU works on one buffer
-// while the GPU uses the other. Such staging is needed for TCP, and for node memory that is not
-// page-locked.
+// These functions copy GPU blocks through page-locked host buffers. Such staging is needed for TCP,
+// and for node memory that is not page-locked. A load has one buffer for each slice in flight
+// (slices.h). A save has two, so that the CPU works on one while the GPU fills the other.
 //
 // A block may have one layout on the GPU and another in the store. A gather/scatter kernel converts
 // between the two as it copies. If the GPU cannot run that kernel, the CPU does the conversion.
@@ -16,12 +16,16 @@
 
 namespace kvstore {
 
-// Fetches blocks into a host buffer, and then copies them to the GPU. A failed fetch leaves its GPU
+// With two lanes, the CPU fills one slice's buffer while the GPU empties another's.
+inline constexpr size_t kStagedLanes = 2;
+
+// Fetches one slice into a host buffer, and then copies it to the GPU. A failed fetch leaves its GPU
 // block untouched.
 //
 // `at` is the starting offset in each GPU block. It must be 0 if the GPU cannot run kvstore's copy
 // kernel.
-GetOutcome fill_staged(const Memories& blocks, const CallLimits& limits, const Fetch& fetch,
+GetOutcome fill_staged(const Memories& blocks,
+                       const std::function<GetOutcome(const Memories& on_host)>& fetch,
                        uint64_t at = 0);
 
 // Puts GPU blocks by calling transport.put() on staging buffers. Blocks that are already stored are

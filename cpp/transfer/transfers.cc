@@ -1,12 +1,22 @@
 #include "transfer/transfers.h"
 
 #include <algorithm>
+#include <bit>
 #include <system_error>
 #include <unordered_set>
 
 #include "values/timing.h"
 
 namespace kvstore {
+namespace {
+
+// A large host runs more loads at once, so that two slow ones from SSD do not hold up local hits.
+size_t loads_of_a_class() {
+  static const size_t count = std::clamp(std::thread::hardware_concurrency() / 8, 2U, 4U);
+  return count;
+}
+
+}  // namespace
 
 Transfers::~Transfers() {
   cancel_all();
@@ -32,11 +42,12 @@ CallLimits Transfers::in_background(CallLimits limits, Kind kind, bool idle) {
 }
 
 std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work, bool here,
-                                            Kind kind, Transfer::Ids chain) {
+                                            Kind kind, Transfer::Ids chain, uint64_t bytes) {
   auto transfer = std::make_shared<Transfer>();
   transfer->chain = chain;
   transfer->work = std::move(work);
   transfer->is_save = kind == Kind::kSave;
+  transfer->size_class = std::min<size_t>(kSizeClasses - 1, std::bit_width(bytes >> 20) / 2);
   transfer->submitted = monotonic_now();
   std::unique_lock lock(mutex_);
   if (finished_.size() >= kFinishedMax) return nullptr;
@@ -48,7 +59,7 @@ std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work,
     return transfer;
   }
   Queue& queue = queues_[static_cast<size_t>(kind)];
-  while (queue.workers.size() < kWorkers) {
+  for (const size_t wanted = workers_wanted(kind); queue.workers.size() < wanted;) {
     try {
       queue.workers.emplace_back([this, kind] { this->work(kind); });
     } catch (const std::system_error&) {
@@ -57,16 +68,30 @@ std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work,
     }
   }
   queue.waiting.push_back(transfer);
-  if (kind == Kind::kLoad) traffic_.loads.fetch_add(1);
+  if (kind == Kind::kLoad) {
+    ++loads_waiting_[transfer->size_class];
+    traffic_.loads.fetch_add(1);
+  }
   lock.unlock();
   queue.submitted.notify_one();
   return transfer;
 }
 
-std::shared_ptr<Transfer> Transfers::take_next(Queue& queue, Nanos* again) {
+// Returns how many workers the queue needs if it gets one more transfer.
+size_t Transfers::workers_wanted(Kind kind) const {
+  if (kind != Kind::kLoad) return kWorkers;
+  size_t wanted = 1;
+  for (size_t size = 0; size < kSizeClasses; ++size)
+    wanted += std::min(loads_waiting_[size] + loads_running_[size], loads_of_a_class());
+  return wanted;
+}
+
+std::shared_ptr<Transfer> Transfers::take_next(Kind kind, Nanos* again) {
+  Queue& queue = queues_[static_cast<size_t>(kind)];
   const Nanos now = monotonic_now();
   std::unordered_set<uint64_t> unfinished;
   const auto must_wait = [&](const std::shared_ptr<Transfer>& transfer) {
+    if (kind == Kind::kLoad) return loads_running_[transfer->size_class] >= loads_of_a_class();
     if (transfer->chain.prefix == 0) return false;
     const auto leads = [&](const auto& other) {
       const Nanos until = other->started + timing.call.save_order;
@@ -84,6 +109,10 @@ std::shared_ptr<Transfer> Transfers::take_next(Queue& queue, Nanos* again) {
   std::shared_ptr<Transfer> transfer = std::move(*next);
   queue.waiting.erase(next);
   transfer->started = now;
+  if (kind == Kind::kLoad) {
+    --loads_waiting_[transfer->size_class];
+    ++loads_running_[transfer->size_class];
+  }
   return transfer;
 }
 
@@ -92,9 +121,10 @@ void Transfers::work(Kind kind) {
   std::unique_lock lock(mutex_);
   while (true) {
     Nanos again = kNever;
-    const std::shared_ptr<Transfer> transfer = take_next(queue, &again);
+    const std::shared_ptr<Transfer> transfer = take_next(kind, &again);
     if (transfer == nullptr) {
-      if (stopping_ && queue.waiting.empty()) return;
+      // Other workers may still wait for the transfers that this one has taken.
+      if (stopping_ && queue.waiting.empty()) return queue.submitted.notify_all();
       queue.submitted.wait_until(lock, to_time_point(again));
       continue;
     }
@@ -104,6 +134,7 @@ void Transfers::work(Kind kind) {
     finish(transfer);
     if (kind == Kind::kLoad) traffic_.loads.fetch_sub(1);
     lock.lock();
+    if (kind == Kind::kLoad) --loads_running_[transfer->size_class];
   }
 }
 
@@ -174,6 +205,7 @@ void Transfers::cancel(Transfer& transfer) {
   if (at == waiting.end()) return;
   const std::shared_ptr<Transfer> queued = *at;
   waiting.erase(at);
+  if (!transfer.is_save) --loads_waiting_[transfer.size_class];
   running_.push_back(queued);
   lock.unlock();
   // Even a cancelled transfer needs a result, which its work() function fills in. That function

@@ -38,6 +38,7 @@ struct Transfer {
   std::atomic<bool> cancelled{false};
   std::atomic<bool> done{false};
   bool is_save = false;
+  size_t size_class = 0;  // A load waits only for loads of its own class.
   // A long prompt is saved by several transfers. Running them in order avoids resending keys
   // (node/registered_prefixes.h). These ids give the order: each transfer's `prefix` equals the
   // previous transfer's `end`.
@@ -62,6 +63,10 @@ class Transfers {
 
   // Prefix lookups, loads and saves each have their own queue and worker threads. Loads have
   // priority, so a save pauses for a limited time while any load is pending.
+  //
+  // Loads fall into classes by their size, each four times as large as the previous one. A few loads
+  // of each class run at once, in the order of their arrival. So a short load passes long ones, and
+  // never starves them.
   enum class Kind : uint8_t { kMatch, kLoad, kSave };
 
   Transfers() = default;
@@ -73,7 +78,8 @@ class Transfers {
   // Queues `work` for a worker thread. For very short work, pass here=true to run it on the calling
   // thread. Returns null if kFinishedMax results are already waiting to be collected.
   std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, bool here,
-                                   Kind kind = Kind::kSave, Transfer::Ids chain = {});
+                                   Kind kind = Kind::kSave, Transfer::Ids chain = {},
+                                   uint64_t bytes = 0);
   // Returns the time limits for a background call. If `idle` is true, the call does not time out
   // while any background transfer is making progress.
   CallLimits in_background(CallLimits limits, Kind kind, bool idle);
@@ -99,7 +105,8 @@ class Transfers {
   void set_awaiting(bool awaiting) { awaiting_.store(awaiting); }
 
  private:
-  static constexpr unsigned kWorkers = 2;  // kWorkers is the number of threads per queue.
+  static constexpr size_t kWorkers = 2;  // This many lookups, and this many saves, run at once.
+  static constexpr size_t kSizeClasses = 7;
   struct Queue {
     std::deque<std::shared_ptr<Transfer>> waiting;
     std::condition_variable submitted;
@@ -108,7 +115,8 @@ class Transfers {
   // Dequeues the next runnable transfer. If there is none, returns null and stores the time for the
   // next check in `*again`.
   // REQUIRES: mutex_ is held.
-  std::shared_ptr<Transfer> take_next(Queue& queue, Nanos* again);
+  std::shared_ptr<Transfer> take_next(Kind kind, Nanos* again);
+  size_t workers_wanted(Kind kind) const;  // REQUIRES: mutex_ is held.
   void work(Kind kind);
   void finish(const std::shared_ptr<Transfer>& transfer);
 
@@ -121,6 +129,8 @@ class Transfers {
   // mutex_ guards the members below.
   uint64_t next_id_ = 1;
   std::array<Queue, 3> queues_;  // The array is indexed by Kind.
+  // These arrays count the loads of each size class: the queued ones, and those on a worker.
+  std::array<size_t, kSizeClasses> loads_waiting_{}, loads_running_{};
   std::list<std::shared_ptr<Transfer>> running_;
   std::list<std::shared_ptr<Transfer>> finished_;
   bool stopping_ = false;

@@ -76,6 +76,7 @@ void GetOutcome::merge(size_t first, const GetOutcome& part) {
   std::ranges::copy(part.statuses, statuses.begin() + static_cast<ptrdiff_t>(first));
   std::ranges::copy(part.bytes, bytes.begin() + static_cast<ptrdiff_t>(first));
   revoked |= part.revoked;
+  left_on_ssd |= part.left_on_ssd;
   if (part.too_small && !too_small)
     too_small = {first + part.too_small->first, part.too_small->second};
 }
@@ -84,6 +85,7 @@ void GetOutcome::merge(size_t block, const GetOutcome& part, size_t item) {
   statuses[block] = part.statuses[item];
   bytes[block] = part.bytes[item];
   revoked |= part.revoked;
+  left_on_ssd |= part.left_on_ssd;
   if (part.too_small && part.too_small->first == item) too_small = {block, part.too_small->second};
 }
 
@@ -181,22 +183,6 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
     if (rest == Status::kTimedOut && end < count) all.message = kPutTimedOut;
     all.statuses.resize(count, rest);
     break;
-  }
-  return all;
-}
-
-GetOutcome get_in_chunks(size_t num_blocks, const CallLimits& limits, const ChunkEnd& end_of,
-                         const GetChunk& get_chunk) {
-  GetOutcome all = GetOutcome::all(num_blocks, Status::kUnavailable);
-  for (size_t first = 0, end = 0; first < num_blocks && !all.too_small; first = end) {
-    const CallLimits own = limits.for_chunk();
-    if (const Status early = early_end(own); first > 0 && early != Status::kOk) {
-      all.merge(first, GetOutcome::all(num_blocks - first, early));
-      break;
-    }
-    end = end_of(first);
-    all.merge(first, get_chunk(first, end, own));
-    if (all.statuses[end - 1] <= Status::kMiss) limits.note_progress();
   }
   return all;
 }

@@ -51,6 +51,12 @@ struct Traffic {
   std::atomic<Nanos> last_progress{0};  // Every transfer updates this time after each chunk.
 };
 
+// Sharing says that several processes, such as the ranks of an MLA model, read the same blocks at
+// about the same time. A remote block then crosses the network once (node_client/shared_reads.h).
+struct Sharing {
+  uint16_t reader = 0, readers = 1;  // This process is the number `reader` of them.
+};
+
 class WholeGet;  // get_in_steps.h defines this class.
 
 // CallLimits holds the deadline and the cancellation flag of one call.
@@ -68,6 +74,8 @@ struct CallLimits {
   // If this request is part of a larger get, `whole_get` holds all the keys of that get. They are
   // needed to mark the blocks as recently used.
   WholeGet* whole_get = nullptr;
+  std::optional<size_t> path{};  // A slice names its network path here (slices.h).
+  Sharing sharing{};
 
   // Returns the limits for copying a put's data. If the put used up its timeout while it waited for
   // space, it gets a little extra time (timing.call.late_commit).
@@ -169,6 +177,8 @@ struct GetOutcome {
   // If set, the lease ended before the read finished. The node may still be healthy.
   bool revoked = false;
   std::string device_error{};
+  // If set, some misses are blocks that the node has on SSD, but did not deliver in time.
+  bool left_on_ssd = false;
   void fail(size_t block, Status status) {
     statuses[block] = status;
     bytes[block] = 0;
@@ -412,7 +422,7 @@ std::vector<T> pick(std::span<const T> all, std::span<const size_t> wanted) {
 // request, to identify the prefix.
 PutRequest slice(const PutRequest& request, size_t first, size_t end);
 
-// A large transfer is split into chunks of consecutive blocks. Given the index of a chunk's first
+// A large put is split into chunks of consecutive blocks. Given the index of a chunk's first
 // block, a ChunkEnd callback returns the index after its last.
 using ChunkEnd = std::function<size_t(size_t first)>;
 using PutChunk =
@@ -424,12 +434,6 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
 
 // This callback reads consecutive blocks from the store into `blocks`, starting at index `first`.
 using Fetch = std::function<GetOutcome(size_t first, const Memories& blocks, const CallLimits&)>;
-
-using GetChunk = std::function<GetOutcome(size_t first, size_t end, const CallLimits&)>;
-// Splits a large get into several smaller gets, and runs them in order. Stops early on timeout or
-// cancellation.
-GetOutcome get_in_chunks(size_t num_blocks, const CallLimits& limits, const ChunkEnd& end_of,
-                         const GetChunk& get_chunk);
 
 // NotJournaled is thrown when a node has removed blocks but could not persist the removal, so a
 // restart could bring them back.

@@ -130,9 +130,13 @@ enum class Type : uint16_t {
   kCountersAdded,
   kProbe,
   kProbed,
+  // Wire version 6 added the following types.
+  kShare,
+  kShared,
 };
-inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kProbed) + 1;
+inline constexpr uint16_t kTypesEnd = static_cast<uint16_t>(Type::kShared) + 1;
 inline uint16_t first_version(Type type) {
+  if (type >= Type::kShare) return 6;
   if (type >= Type::kDefer) return 4;
   if (type >= Type::kSessions) return 3;
   return type >= Type::kPull ? 2 : 1;

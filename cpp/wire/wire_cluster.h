@@ -11,6 +11,7 @@
 #include "wire/wire_chains.h"
 #include "wire/wire_copies.h"
 #include "wire/wire_eviction.h"
+#include "wire/wire_health.h"
 #include "wire/wire_messages.h"
 #include "wire/wire_named_puts.h"
 #include "wire/wire_operators.h"
@@ -401,9 +402,15 @@ struct Report {
   }
   // Clients have made these puts under names at this node. Only one master hears of each.
   std::vector<NamedPuts> named_puts{};
+  NodeHealth health{};
+  // If true, the node stops for good after a finished drain, so nobody should wait for it.
+  bool retires = false;
   void fields6(auto& c) {
     copies.fields6(c);
     c.list(named_puts, kNamedPutsMax, 8);
+    c(health)(retires);
+    for (NamespaceUsage& use : usage) c(use.timed_pin_bytes);
+    for (MasterMatches& of_master : matches) of_master.complaints.fields6(c);
   }
 };
 struct Reported {
@@ -464,11 +471,18 @@ struct Reported {
     matches.fields5(c);
   }
   std::vector<NamedPuts> named_puts{};  // Clients have made these puts at other nodes.
+  // The leader would copy this many of the node's under-replicated blocks. The rest are too old.
+  uint64_t blocks_to_repair = 0;
+  // An operator has asked to end the timed pins in the namespaces with these digests.
+  std::vector<std::string> ends_timed_pins{};
   void fields6(auto& c) {
     for (Order& order : copies.orders) c(order.pins);
-    for (EvictionHint& hint : evictions.hints) c(hint.occasion, EvictionHint::kOccasions);
+    for (EvictionHint& hint : evictions.hints)
+      c(hint.occasion, EvictionHint::kOccasions)(hint.age_us);
     for (Missed& each : missed) each.fields6(c);
     c.list(named_puts, kNamedPutsMax, 8);
+    c(blocks_to_repair).list(ends_timed_pins, kNamespacesMax, 4, 32);
+    matches.complaints.fields6(c);
   }
 };
 

@@ -47,6 +47,10 @@ struct EvictionHint {
   };
   static constexpr uint8_t kOccasions = 3;
   Occasion occasion = Occasion::kSamePrompt;
+  // Each node gets its hints at another time, so a hint says how long ago its prompt was looked up.
+  // Copies between nodes then keep the prompts' true order. Reported::fields6() serializes it.
+  uint32_t age_us = 0;
+  Nanos used_at = 0;  // This is the same time on the master's clock. It is not sent.
 };
 
 struct EvictionPlan {

@@ -89,8 +89,14 @@ struct Complaints {
   void fields(auto& c) {
     c.list(unreachable, kComplaintsMax).list(blocking, kComplaintsMax)(failed_removals);
   }
+  // A client reaches these nodes, but its puts to them or its loads from them keep failing.
+  std::vector<uint64_t> failing_puts{}, failing_loads{};
+  void fields6(auto& c) {
+    c.list(failing_puts, kComplaintsMax).list(failing_loads, kComplaintsMax);
+  }
   void add(const Complaints& more) {
-    for (const auto list : {&Complaints::unreachable, &Complaints::blocking}) {
+    for (const auto list : {&Complaints::unreachable, &Complaints::blocking,
+                            &Complaints::failing_puts, &Complaints::failing_loads}) {
       std::vector<uint64_t>& own = this->*list;
       for (const uint64_t epoch : more.*list) {
         if (own.size() < kComplaintsMax && std::ranges::count(own, epoch) == 0)
@@ -121,6 +127,7 @@ struct ClientCounters {
   PromptTokens prompt_tokens{};
   Complaints complaints{};
   void fields5(auto& c) { c(prompt_tokens)(complaints); }
+  void fields6(auto& c) { complaints.fields6(c); }
   bool empty() const {
     return lookups.empty() && prompts.empty() && unread == UnreadBlocks{} &&
            prompt_tokens == PromptTokens{} && complaints == Complaints{};

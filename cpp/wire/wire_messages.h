@@ -10,6 +10,7 @@
 #include "values/status.h"
 #include "values/types.h"
 #include "wire/wire.h"
+#include "wire/wire_health.h"
 
 namespace kvstore::wire {
 
@@ -493,7 +494,8 @@ struct Apply {
   // A session applies a request with a nonzero `number` at most once, so the client can repeat it.
   // The client no longer waits for any number below `first_open`, and the node ignores those.
   uint64_t number = 0, first_open = 0;
-  void fields6(auto& c) { c(number)(first_open); }
+  bool quiet = false;  // If true, the node sends no reply. Only a touch may be quiet.
+  void fields6(auto& c) { c(number)(first_open)(quiet); }
 };
 struct Applied {
   static constexpr Type kType = Type::kApplied;
@@ -555,6 +557,8 @@ struct UsageIs {
   std::vector<Count> counts;
   std::string pages;
   void fields(auto& c) { c.list(counts, kUsageCountersMax, 12)(pages); }
+  NodeHealth health{};
+  void fields6(auto& c) { c(health); }
 };
 struct AuditIs {
   static constexpr Type kType = Type::kAuditIs;

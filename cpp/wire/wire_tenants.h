@@ -59,6 +59,8 @@ struct NamespaceUsage {
   // These fields count the namespace's evictions since the node started. Report::fields3()
   // serializes them.
   uint64_t dram_evictions = 0, ssd_evictions = 0;
+  // Timed pins hold this part of `use.pinned`. Report::fields6() serializes it.
+  uint64_t timed_pin_bytes = 0;
   bool operator==(const NamespaceUsage&) const = default;
   bool has_blocks() const { return blocks > 0 || use.ssd > 0; }
   void fields(auto& c) { c(digest, 32)(label)(use)(blocks)(read_bytes)(put_bytes); }

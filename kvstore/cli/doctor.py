@@ -36,7 +36,7 @@ from kvstore.config import (
     parse_token,
     split_address,
 )
-from kvstore.daemon.health import CAUSES, by_cause
+from kvstore.daemon.health import CAUSES, PINS_REMEDY, by_cause
 from kvstore.errors import DeviceFailed, InvalidArgument, KvstoreError
 from kvstore.integrations.releases import VLLM, VLLM_TIER
 from kvstore.integrations.sglang.versions import SGLANG
@@ -359,6 +359,8 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
             stored = store.put(name, [block])
             came = stored.ok and store.get(name, [back]).ok and back == block
             transport, usage = store.transport, store.usage()
+            if stored[0] is kvstore.Status.OUT_OF_SPACE:
+                advice = PINS_REMEDY if usage.pinned_blocks else CAUSES["puts_not_kept"].remedy
             # The put and the get have worked. If the removal fails, an SSD is probably offline.
             if came:
                 advice = CAUSES["disk_off"].remedy

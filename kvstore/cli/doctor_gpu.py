@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import tempfile
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -31,6 +32,7 @@ _PIN_S_PER_GIB_MAX: Final = 0.25
 _STALL_MS_MAX: Final = 10.0
 _BUDGET: Final = "KVSTORE_GPU_PIN_BUDGET_MIB"
 _LIMIT: Final = "KVSTORE_GPU_PIN_MIB"
+_CHECKS: Final = "KVSTORE_GPU_CHECK_THREADS"
 _PIN_ADVICE: Final = f"Give the pool huge pages, or pin less of it with {_LIMIT}."
 _DRIVER_ADVICE: Final = "Look for Xid errors in dmesg, and reset the GPU or change the driver."
 _STAGED_ADVICE: Final = "Try again with KVSTORE_GPU_PATH=staged, and please report it."
@@ -132,6 +134,7 @@ class _Steps:
             yield from self._speeds("one GPU", in_turn=True)
             if len(self._ranks) > 1:
                 yield from self._speeds("all GPUs")
+            yield from self._other_settings(address)
         self._begin("a node's restart")
         gpudirect = os.environ.get("KVSTORE_GPUDIRECT") == "1"
         with populated_node(self._folder, *flags, *["--ucx"] * gpudirect):
@@ -157,7 +160,7 @@ class _Steps:
             ask(self._ranks, "plain_speed", True)
 
     def _abilities(self) -> Iterator[Finding]:
-        settings = {k: v for k, v in os.environ.items() if k.startswith("KVSTORE_GPU")}
+        settings = _gpu_settings()
         self._begin("GPU memory", "Free the GPUs, or hide busy ones with CUDA_VISIBLE_DEVICES.")
         ask(self._ranks, "open", self._rank_bytes, settings)
         self._begin("a plain copy", _DRIVER_ADVICE)
@@ -232,6 +235,30 @@ class _Steps:
                     )
                     yield beside_plain(f"{about}, no checksums", bare, plain, mend)
 
+    def _other_settings(self, address: str) -> Iterator[Finding]:
+        """Times all GPUs at once with a pool that is not pinned, and with the other setting for the
+        check of loads. A process reads these settings only once, so each gets new ranks.
+        """
+        checks = os.environ.get(_CHECKS) != "0"
+        staged = f"The part of a pool beyond the budget moves this slowly. Raise {_BUDGET}."
+        unchecked = "The GPU's copy limits it. Raise KVSTORE_GPU_SMS, or change the driver."
+        variants = [
+            ("pool not pinned", {_LIMIT: "0"}, ("save", "load"), staged),
+            ("CPU's check off", {_CHECKS: "0"}, ("load",), unchecked)
+            if checks
+            else ("CPU's check on", {_CHECKS: ""}, ("load",), f"Add CPUs, or keep {_CHECKS}=0."),
+        ]
+        for name, changed, verbs, advice in variants:
+            self._begin(f"speeds: {name}")
+            with running_ranks(self._folder, len(self._ranks)) as ranks:
+                ask(ranks, "open", self._rank_bytes, _gpu_settings() | changed)
+                ask(ranks, "connect", address, "shm")
+                for layout, verb in itertools.product(LAYOUTS, ("save", "load")):
+                    speeds = ask(ranks, "store_speed", verb == "load", layout)
+                    if verb in verbs:
+                        plain = ask(ranks, "plain_speed", verb == "load")
+                        yield beside_plain(f"{verb} {layout}, {name}", speeds, plain, advice)
+
     def _compute_slowdowns(self) -> Iterator[Finding]:
         found = ask(self._ranks, "slowdowns", len(self._ranks), str(self._folder / "meeting"))
         if not all(found):
@@ -242,6 +269,10 @@ class _Steps:
             about, percents = f"{work} beside transfers", [each[work] for each in found]
             advice = "Lower KVSTORE_GPU_SMS."
             yield at_most(about, percents, _SLOWDOWN_PERCENT_MAX, "% slower", advice)
+
+
+def _gpu_settings() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if name.startswith("KVSTORE_GPU")}
 
 
 def _combine_gpu_results(about: str, whys: Sequence[str], advice: str) -> Finding:

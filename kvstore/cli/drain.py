@@ -46,9 +46,9 @@ def drain_command(
 
     Each block is copied once, unless another node or disk fails meanwhile. If the other nodes are
     full, the oldest blocks may be skipped. When a drained node stops, it deletes the moved blocks
-    from its SSD and leaves the cluster. If blocks remain on its SSD, it instead counts as absent
-    until --strike-off-s. Ctrl-C stops only the progress bar. The command contacts only the node, so
-    KVSTORE_ADDRESS is not read.
+    from its SSD and leaves the cluster. If blocks remain on its SSD and the master has neither
+    --state nor --etcd, also run kvstore forget. Ctrl-C stops only the progress bar. The command
+    contacts only the node, so KVSTORE_ADDRESS is not read.
 
     The exit code is 0 if the node is drained or safe to stop, 1 if --dry-run found blocks that
     would be lost without a drain, and 2 if the drain or the dry run failed.

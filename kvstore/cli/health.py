@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final
 
 from kvstore import _core
@@ -17,8 +18,10 @@ from kvstore.daemon.health import (
     ranked,
     version_of_wire,
 )
-from kvstore.errors import InvalidArgument, KvstoreError
+from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
+from kvstore.text import listed
 
+WAIT_POLL_S: Final = 0.5
 _UNREPORTED_DEFAULTS: Final = {"version": "", "unreachable": False, "disks_full": 0}
 
 
@@ -27,7 +30,8 @@ class Health:
     """The health report of a store.
 
     The `sums` field holds the cluster-wide counters. The `servers` field lists the servers that
-    replied, separated by commas.
+    replied, separated by commas. The `pending` problems have not lasted long enough to count, such
+    as a restart that is not overdue yet.
     """
 
     problems: list[Problem]
@@ -35,6 +39,12 @@ class Health:
     nodes: list[dict[str, Any]]
     sums: dict[str, int]
     servers: str
+    pending: list[Problem]
+
+    @property
+    def lets_rollout_go_on(self) -> bool:
+        """Whether the next daemon may restart. An upgrade mixes versions, so those do not count."""
+        return all(each.cause == "mixed_versions" for each in (*self.problems, *self.pending))
 
     def fields(self) -> dict[str, Any]:
         """Returns the health status and the problems as a dict for --json output."""
@@ -87,15 +97,59 @@ def health_at(servers: str, token: bytes) -> Health:
         problems += (found for each in answers for found in _own_problems(each))
         problems += (problem("master_behind", of.address) for of in masters if of.behind)
         masters = _masters_in(best.report)
+        leaders = {
+            of.status.address: of.status
+            for of in answers
+            if of.report and of.status and of.status.role == "leader"
+        }
+        if len(leaders) > 1:
+            problems.insert(0, problem("two_leaders", detail=listed(sorted(leaders))))
+            masters = list(({of.address: of for of in masters} | leaders).values())
     else:
         if not masters and not sums["index_bytes"]:
             nodes = [node | {"version": f"{best.version}.x"} for node in nodes]
         if best.leader and all(each.role != "leader" for each in masters):
             masters.append(MasterStatus(best.leader, role="leader"))
-        problems = diagnose(nodes, masters)
+        # These servers do not say how long a restart has taken.
+        problems = [of for of in diagnose(nodes, masters) if of.cause != "restart_overdue"]
     if masters:
         problems = _with_unanswered(problems, errors)
-    return Health(ranked(problems), masters, nodes, sums, answering)
+    return Health(ranked(problems), masters, nodes, sums, answering, _pending(answers, nodes))
+
+
+def health_after_restarts(servers: str, token: bytes, timeout_s: float, nodes: int = 0) -> Health:
+    """Waits until a rollout may go on with at least this many `nodes`, and returns the store's
+    health. After `timeout_s`, whatever is still pending counts as a problem. Raises KvstoreError if
+    no server replies by then.
+    """
+    deadline = time.monotonic() + timeout_s
+    while True:
+        is_last = time.monotonic() >= deadline
+        try:
+            health = health_at(servers, token)
+        except NodeUnavailable:  # The only master may be restarting.
+            if is_last:
+                raise
+        else:
+            if len(health.nodes) < nodes:
+                detail = f"the cluster has {len(health.nodes):,} of {nodes:,} nodes"
+                health.pending.append(problem("restart_overdue", detail=detail))
+            if health.lets_rollout_go_on:
+                return health
+            if is_last:
+                return replace(health, problems=ranked([*health.problems, *health.pending]))
+        time.sleep(max(0, min(WAIT_POLL_S, deadline - time.monotonic())))
+
+
+def _pending(answers: list[_Answer], nodes: list[dict[str, Any]]) -> list[Problem]:
+    """Returns what may yet become a problem. Masters have listed that since release 0.6."""
+    found = _problems_in(answers[0].report or {}, "pending")
+    found += (problem("restart_overdue", of["address"]) for of in nodes if of["restarting"])
+    for answer in answers:
+        if answer.report and not answer.report.get("settled", True):
+            detail = "it has not heard of all blocks yet"
+            found.append(problem("master_behind", answer.report["address"], detail))
+    return ranked(found)
 
 
 def _own_problems(answer: _Answer) -> list[Problem]:
@@ -121,8 +175,8 @@ def _with_unanswered(problems: list[Problem], errors: Mapping[str, KvstoreError]
     return kept + [problem("master_silent", at, str(error)) for at, error in errors.items()]
 
 
-def _problems_in(report: Mapping[str, Any]) -> list[Problem]:
-    return [Problem(**_known(Problem, each)) for each in report["problems"]]
+def _problems_in(report: Mapping[str, Any], kind: str = "problems") -> list[Problem]:
+    return [Problem(**_known(Problem, each)) for each in report.get(kind, ())]
 
 
 def _ask(server: str, token: bytes) -> _Answer | KvstoreError:

@@ -23,10 +23,10 @@ from kvstore.cli.explain import (
     split_warnings,
     summary_lines,
 )
-from kvstore.cli.health import Health, health_at
+from kvstore.cli.health import Health, health_after_restarts, health_at
 from kvstore.cli.shared import ClusterToken, Json, counted, exits, note, print_json, print_table
 from kvstore.cli.tenants import call, plain, tenants_table
-from kvstore.config import parse_token, size_text
+from kvstore.config import parse_seconds, parse_token, size_text
 from kvstore.daemon.health import by_cause, headline, node_state
 from kvstore.demand import Demand, duration_text, period_text, policy_text
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
@@ -56,6 +56,24 @@ def stat_command(
             "--check", help="Exit with 1 unless the store is healthy, and with 2 without an answer."
         ),
     ] = False,
+    wait: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SECONDS",
+            help="With --check, wait up to this long until no node is restarting and the store is "
+            "healthy. Mixed versions do not count then, so that an upgrade can go on.",
+        ),
+    ] = None,
+    nodes: Annotated[
+        int,
+        typer.Option(
+            metavar="COUNT",
+            min=0,
+            show_default=False,
+            help="With --wait, also wait until the cluster has this many nodes. The verdict does "
+            "not miss a node that has left it on stopping.",
+        ),
+    ] = 0,
 ) -> None:
     """Show the health and usage of a cluster or a node. Also show what share of prompt tokens came
     from the store, from the engines' own caches, and from prefill.
@@ -64,14 +82,20 @@ def stat_command(
     Examples:
       kvstore stat
       kvstore stat --check
+      kvstore stat --check --wait 300 --nodes 8
       kvstore stat --connect 10.0.0.1:7500 --token-file token --watch
       kvstore stat --connect 127.0.0.1:7400
     """
     with exits(as_json=as_json):
         if check and watch:
             raise InvalidArgument("--check looks once, and --watch does not end; give one of them")
+        if wait is not None and not check:
+            raise InvalidArgument("--wait needs --check")
+        if nodes and wait is None:
+            raise InvalidArgument("--nodes needs --wait")
+        wait_s = None if wait is None else parse_seconds(wait, "--wait", zero=True)
         address, token = store_address(connect, master), parse_token(token_file)
-        look = _take_snapshot(address, token)
+        look = _take_snapshot(address, token, wait_s, nodes)
         if as_json:
             _warn_of_splits(look.demand)
             print_json(_fields(look))
@@ -81,13 +105,18 @@ def stat_command(
         else:
             print_table(Group(*_parts(look, None)))
             _warn_of_splits(look.demand)
-    if check and look.health.problems:
+    if check and (look.health.problems if wait is None else not look.health.lets_rollout_go_on):
         raise typer.Exit(EXIT_UNHEALTHY)
 
 
-def _take_snapshot(address: str, token: bytes) -> _Snapshot:
+def _take_snapshot(
+    address: str, token: bytes, wait_s: float | None = None, nodes: int = 0
+) -> _Snapshot:
     try:
-        health = health_at(address, token)
+        if wait_s is None:
+            health = health_at(address, token)
+        else:
+            health = health_after_restarts(address, token, wait_s, nodes)
     except NodeUnavailable as error:
         if "refused" not in str(error) or address.endswith(f":{NODE_PORT}"):
             raise

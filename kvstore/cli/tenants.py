@@ -20,6 +20,7 @@ from kvstore.config import parse_bytes, parse_token, show, size_text, split_addr
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
 from kvstore.remote import first_answer
 from kvstore.spec import OWN_MODELS
+from kvstore.text import listed
 from kvstore.tokens import check_tenant, tenant_token
 
 ASK_S: Final = 3
@@ -28,6 +29,11 @@ ID_SHOWN: Final = 12
 # A quota like `--dram 200` probably lacks its unit, so plain numbers below this limit are rejected.
 BARE_BYTES_MIN: Final = 4096
 TenantName = Annotated[str, typer.Argument(metavar="TENANT", help="As in BlockSpec(tenant=...).")]
+NamespaceId = Annotated[
+    str | None, typer.Argument(metavar="[ID]", help="A namespace's id, or its prefix.")
+]
+OfTenant = Annotated[str | None, typer.Option(help="Every namespace of this tenant.")]
+OfModel = Annotated[str | None, typer.Option(help="Every namespace of this model.")]
 
 tenants_app = typer.Typer(
     help="Show tenants, make and revoke their tokens, and set their quotas.",
@@ -35,7 +41,9 @@ tenants_app = typer.Typer(
     rich_markup_mode=None,
 )
 namespaces_app = typer.Typer(
-    help="List or clear the namespaces of a cluster.", no_args_is_help=True, rich_markup_mode=None
+    help="List, clear or unpin the namespaces of a cluster.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
 )
 
 
@@ -219,8 +227,9 @@ def list_namespaces(
     token_file: ClusterToken = None,
     as_json: Json = False,
 ) -> None:
-    """Show each namespace's tenant, model, usage and hit ratio. With a tenant's token, only that
-    tenant's namespaces are listed.
+    """Show each namespace's tenant, model, usage and hit ratio. The column "timed" has the part of
+    the pinned bytes that timed pins hold. With a tenant's token, only that tenant's namespaces are
+    listed.
     """
     with exits(as_json=as_json):
         master = store_address(connect, master)
@@ -229,7 +238,9 @@ def list_namespaces(
         print_json({"namespaces": spaces})
         return
     spaces = [of for of in spaces if of["blocks"] or of["model"] not in OWN_MODELS]
-    table = table_of(("id", "tenant", "model"), ("version", "DRAM", "SSD", "pinned", "hits"))
+    table = table_of(
+        ("id", "tenant", "model"), ("version", "DRAM", "SSD", "pinned", "timed", "hits")
+    )
     for space in sorted(spaces, key=lambda each: (each["tenant"], each["model"])):
         table.add_row(
             space["id"][:ID_SHOWN],
@@ -237,6 +248,7 @@ def list_namespaces(
             plain(space["model"]),
             str(space["version"]),
             *(size_text(space[f"{kind}_bytes"]) for kind in ("dram", "ssd", "pinned")),
+            size_text(space["timed_pin_bytes"]) if "timed_pin_bytes" in space else "",
             _hit_ratio(space),
         )
     print_table(table if spaces else "No block has been put.")
@@ -244,11 +256,9 @@ def list_namespaces(
 
 @namespaces_app.command()
 def clear(
-    name: Annotated[
-        str | None, typer.Argument(metavar="[ID]", help="A namespace's id, or its prefix.")
-    ] = None,
-    tenant: Annotated[str | None, typer.Option(help="Every namespace of this tenant.")] = None,
-    model: Annotated[str | None, typer.Option(help="Every namespace of this model.")] = None,
+    name: NamespaceId = None,
+    tenant: OfTenant = None,
+    model: OfModel = None,
     connect: ConnectMasters = None,
     master: AsMaster = None,
     token_file: ClusterToken = None,
@@ -263,19 +273,10 @@ def clear(
       kvstore namespaces clear --tenant bob --model llama-3-70b
     """
     with exits():
-        if not name and tenant is None and model is None:
-            raise InvalidArgument(
-                "give an ID, --tenant or --model; kvstore namespaces list has them"
-            )
+        _check_selection(name, tenant, model)
         master = store_address(connect, master, changes=True)
         secret = parse_token(token_file)
-        spaces = [
-            space
-            for space in call(master, secret, {"do": "list"})["namespaces"]
-            if space["id"].startswith((name or "").lower())
-            and tenant in (None, space["tenant"])
-            and model in (None, space["model"])
-        ]
+        spaces = _selected(master, secret, name, tenant, model)
         unheard, emptied = ([], []) if name else _unreported_nodes(master, secret)
         for node in emptied:
             print(
@@ -283,8 +284,6 @@ def clear(
             )
         if not spaces and not unheard and not emptied:
             raise InvalidArgument("no namespace matches; kvstore namespaces list shows them")
-        if name and len(spaces) > 1:
-            raise InvalidArgument(f"{len(spaces)} ids begin with {show(name)}; give more of it")
         unreached: dict[str, bool] = {}
         for space in spaces:
             done = call(master, secret, {"do": "clear", "id": space["id"]}, CHANGE_S)
@@ -307,6 +306,71 @@ def clear(
                 "namespaces that are held only there were not cleared; run this again when that "
                 "node is back, or with the cluster's token once it has expired"
             )
+
+
+@namespaces_app.command()
+def unpin(
+    name: NamespaceId = None,
+    tenant: OfTenant = None,
+    model: OfModel = None,
+    connect: ConnectMasters = None,
+    master: AsMaster = None,
+    token_file: ClusterToken = None,
+) -> None:
+    """End the timed pins of the selected namespaces, whichever client has set them. The blocks
+    stay until they are evicted, and other kinds of pins stay too. The exit code is 2 if some timed
+    pins may be left.
+
+    \b
+    Examples:
+      kvstore namespaces unpin 3fa9c2d1b7e0
+      kvstore namespaces unpin --tenant bob
+    """
+    with exits():
+        _check_selection(name, tenant, model)
+        master = store_address(connect, master, changes=True)
+        secret = parse_token(token_file)
+        if not (spaces := _selected(master, secret, name, tenant, model)):
+            raise InvalidArgument("no namespace matches; kvstore namespaces list shows them")
+        if "timed_pin_bytes" not in spaces[0]:
+            raise InvalidArgument("this master is older than 0.6, and cannot end pins; upgrade it")
+        left, untold = 0, set()
+        for space in spaces:
+            done = call(master, secret, {"do": "end timed pins", "id": space["id"]}, CHANGE_S)
+            left += done["left"]
+            untold.update(done["untold"])
+            ended = size_text(max(0, done["before"] - done["left"]))
+            print(f"{space['id'][:ID_SHOWN]}: the timed pins of {ended} have ended")
+        if untold:
+            raise NodeUnavailable(
+                f"timed pins may be left on {listed(sorted(untold))}: silent, or older than 0.6"
+            )
+        if left:
+            raise NodeUnavailable(
+                f"timed pins still hold {size_text(left)}; stop the client that sets them, and "
+                "run this again"
+            )
+
+
+def _check_selection(name: str | None, tenant: str | None, model: str | None) -> None:
+    if not name and tenant is None and model is None:
+        raise InvalidArgument("give an ID, --tenant or --model; kvstore namespaces list has them")
+
+
+def _selected(
+    master: str, secret: bytes, name: str | None, tenant: str | None, model: str | None
+) -> list[dict[str, Any]]:
+    """Returns the namespaces that match. Raises InvalidArgument if `name` matches several."""
+    spaces = [
+        space
+        for space in call(master, secret, {"do": "list"})["namespaces"]
+        if space["id"].startswith((name or "").lower())
+        and tenant in (None, space["tenant"])
+        and model in (None, space["model"])
+    ]
+    if name and len(spaces) > 1:
+        raise InvalidArgument(f"{len(spaces)} ids begin with {show(name)}; give more of it")
+    return spaces
 
 
 def _unreported_nodes(master: str, secret: bytes) -> tuple[list[str], list[str]]:

@@ -1,5 +1,8 @@
 """Diagnoses a store's health, so that all tools and metrics agree (docs/health.md).
 
+The verdict begins with what clients get: whether nodes serve and stay up, whether puts are kept,
+and whether loads succeed. A bad outcome is a problem even if no known cause explains it.
+
 The functions are pure and may be called from any thread. `master/health.py` collects their input on
 a master, and tracks how long each problem has lasted.
 """
@@ -14,6 +17,16 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.demand import duration_text
 from kvstore.text import listed
+
+# A node's puts are not kept if it has lately lost this share of their blocks. Its SSD tier may fall
+# behind in a burst, so that has to lose nearly all. Fewer than LOST_MIN blocks prove nothing.
+LOST_SHARE, SSD_LOST_SHARE, LOST_MIN = 0.5, 0.9, 8
+# Pins and leases explain lost puts if they hold this share of the node's DRAM.
+BUSY_SHARE: Final = 0.5
+PINS_REMEDY: Final = (
+    "kvstore namespaces list shows whose pins fill the pool, and kvstore namespaces unpin ends the "
+    "timed ones. --pin-fraction and the tenants' quotas limit pins."
+)
 
 
 class Cause(NamedTuple):
@@ -31,10 +44,17 @@ class Cause(NamedTuple):
 
 CAUSES: Final = {  # The causes are ordered from most to least severe.
     "no_nodes": Cause(
-        "No node has joined",
+        "No node serves",
         "Nothing is stored, and every prompt misses.",
-        "Start one with kvstore node --master ADDRESS.",
+        "Start one with kvstore node --master ADDRESS. If it exits, its log says why.",
         "KvstoreNoNodes",
+    ),
+    "two_leaders": Cause(
+        "Several masters lead, and share no state",
+        "Removed blocks can come back, and restarted nodes hold back their blocks.",
+        "Give all masters the same --etcd and --etcd-prefix, or run only one.",
+        "KvstoreTwoLeaders",
+        hold_s=5,
     ),
     "state_unavailable": Cause(
         "A master cannot reach etcd, or write its --state",
@@ -57,11 +77,45 @@ CAUSES: Final = {  # The causes are ordered from most to least severe.
         "hosts. If it fails on all, check --advertise and the firewall.",
         "KvstoreNodeUnreachable",
     ),
+    "puts_failing": Cause(
+        "Puts to a node keep failing",
+        "They take longer, get fewer replicas, or store nothing.",
+        "The clients' errors and the node's log may say why. Run kvstore doctor --connect on the "
+        "engines' hosts, and check the network and the clients' timeouts.",
+        "KvstorePutsFail",
+    ),
+    "loads_failing": Cause(
+        "Loads from a node keep failing",
+        "Engines compute again what only that node holds.",
+        "The clients' errors and the node's log may say why. Run kvstore doctor --connect on the "
+        "engines' hosts, and check the network, the node's disks and the clients' timeouts.",
+        "KvstoreLoadsFail",
+    ),
+    "puts_not_kept": Cause(
+        "A node refuses most puts, or evicts them at once",
+        "New prompts miss, even if their puts have succeeded.",
+        "Check the node's log, its disks' speed, and whether its --dram suits the traffic.",
+        "KvstorePutsNotKept",
+        hold_s=5,
+    ),
     "node_silent": Cause(
         "A node does not report",
         "Blocks that only it holds miss, and its memory is out of use.",
         "Start it, or check its host. If it is gone for good, run kvstore forget.",
         "KvstoreNodeSilent",
+    ),
+    "restart_overdue": Cause(
+        "A node has not finished its restart",
+        "Blocks that only it holds miss.",
+        "Stop the rollout, and read the node's log. If it is gone for good, run kvstore forget.",
+        "KvstoreRestartOverdue",
+        hold_s=60,
+    ),
+    "node_crashed": Cause(
+        "A node has crashed and started again",
+        "It has lost the blocks in its DRAM.",
+        "Read the end of its earlier log, and look for the OOM killer in the kernel's log.",
+        "KvstoreNodesCrash",
     ),
     "nodes_lost": Cause(
         "Silent nodes have expired, and were not replaced",
@@ -75,6 +129,12 @@ CAUSES: Final = {  # The causes are ordered from most to least severe.
         "Fix the named node, or else the masters, and call again. The error has the cause.",
         "KvstoreRemovalsFail",
     ),
+    "corrupt_blocks": Cause(
+        "A node finds damaged blocks",
+        "They are dropped and miss. A disk that keeps damaging blocks goes off.",
+        "Check the host's disks and memory.",
+        "KvstoreCorruptBlocks",
+    ),
     "disk_full": Cause(
         "The file system of an SSD folder is full",
         "The disk goes off when its journal cannot grow, and its blocks then miss.",
@@ -86,6 +146,14 @@ CAUSES: Final = {  # The causes are ordered from most to least severe.
         "Its blocks miss. DRAM and the other disks serve on.",
         "The node's log names the disk. Replace it, or restart the node without that --ssd.",
         "KvstoreDiskOff",
+    ),
+    "ssd_not_kept": Cause(
+        "An SSD tier takes almost none of the evicted blocks",
+        "The node keeps only what fits into its DRAM.",
+        "The node's log says if the blocks are too large for its --ssd-capacity. Otherwise check "
+        "the disks' speed.",
+        "KvstoreSsdKeepsNothing",
+        hold_s=5,
     ),
     "node_slow": Cause(
         "Clients find a node slow",
@@ -178,8 +246,10 @@ def diagnose(
         found = [
             replace(of, remedy=remedy) if of.cause == "replicas_missing" else of for of in found
         ]
-    if not nodes:
+    if not any(map(_serves, nodes)):
         found.append(problem("no_nodes"))
+    if torn := [node["address"] for node in nodes if _serves(node) and node.get("leaders", 0) > 1]:
+        found.append(problem("two_leaders", detail=f"seen by {listed(torn)}"))
     if failed_removals:
         blamed = [node["address"] for node in nodes if node.get("blocks_removals")]
         detail = f"{failed_removals:,} in the cluster"
@@ -189,15 +259,23 @@ def diagnose(
     return ranked([*found, *_of_versions([each for each in running if each[1]])])
 
 
+def _serves(node: Mapping[str, Any]) -> bool:
+    return not (node.get("restarting") or node.get("suspect") or node.get("absent"))
+
+
 def _of_node(node: Mapping[str, Any]) -> Iterator[Problem]:
     address = node["address"]
-    # A node that has announced a restart may be offline without counting as a health problem.
+    # Every restart begins as this problem, which is reported only if it outlasts its `hold_s`.
     if node.get("restarting"):
+        yield problem("restart_overdue", address)
         return
     # An unresponsive node's last report is stale, so the remaining checks are skipped.
-    if node.get("suspect") or node.get("absent"):
+    if not _serves(node):
         yield problem("node_silent", address)
         return
+    if node.get("restoring"):
+        yield problem("restart_overdue", address, "it does not serve its old blocks yet")
+    yield from _of_outcomes(node)
     if node.get("unreachable"):
         yield problem("node_unreachable", address)
     elif node.get("slow"):
@@ -206,8 +284,29 @@ def _of_node(node: Mapping[str, Any]) -> Iterator[Problem]:
         yield problem("disk_full", address)
     if node["disks_off"] > full:
         yield problem("disk_off", address)
-    if node.get("short_blocks") and not node["draining"]:
-        yield problem("replicas_missing", address, f"{node['short_blocks']:,} of its blocks")
+    short = node.get("blocks_to_repair", node.get("short_blocks"))
+    if short and not node["draining"]:
+        yield problem("replicas_missing", address, f"{short:,} of its blocks")
+
+
+def _of_outcomes(node: Mapping[str, Any]) -> Iterator[Problem]:
+    """Judges a node by what has lately become of its clients' calls and of its blocks."""
+    address, recent = node["address"], Counter(node.get("recent", {}))
+    for cause in ("puts_failing", "loads_failing"):
+        if node.get(cause):
+            yield problem(cause, address)
+    lost, offered = recent["refused"] + recent["dropped"], recent["refused"] + recent["stored"]
+    if lost >= max(LOST_MIN, LOST_SHARE * offered):
+        found = problem("puts_not_kept", address, f"{lost:,} of {max(lost, offered):,} blocks")
+        if (busy := node["busy_bytes"] / max(1, node["capacity_bytes"])) >= BUSY_SHARE:
+            detail = f"{found.detail}; pins and leases hold {busy:.0%} of its DRAM"
+            found = replace(found, detail=detail, remedy=PINS_REMEDY)
+        yield found
+    lost, offered = recent["not_demoted"], recent["not_demoted"] + recent["demoted"]
+    if lost >= max(LOST_MIN, SSD_LOST_SHARE * offered):
+        yield problem("ssd_not_kept", address, f"it has lost {lost:,} of {offered:,}")
+    if recent["corrupt"]:
+        yield problem("corrupt_blocks", address, f"{recent['corrupt']:,} lately")
 
 
 def _of_masters(masters: Sequence[MasterStatus]) -> Iterator[Problem]:

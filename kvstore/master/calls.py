@@ -87,6 +87,9 @@ class Calls:
                 of.address: of.state["may_be_down"] for of in self._tenants.unreached(name)
             }
             return {"version": version, "behind": behind, "unreached": unreached}
+        if verb == "end timed pins":
+            name = bytes.fromhex(request["id"])
+            return await self._tenants.end_timed_pins(name, tenant, _core.timing_s("admin_nodes"))
         if verb == "set quota":
             return await self._set_quota(check_tenant(request["tenant"]), request["quota"])
         if verb == "revoke":

@@ -11,7 +11,8 @@ quotas/TENANT       a tenant's quotas, as JSON
 revocations/TENANT  the generation of a tenant's token, in ten digits
 writes              rewritten with every version, quota and revocation, so that etcd's version of
                     this key counts those writes
-roster/KEY          a member record, or a removal that members missed (cpp/master/member_records.h)
+roster/KEY          a member record, a removal that members missed, or the health check's note
+                    (cpp/master/member_records.h)
 roster-writes       counts the writes to roster/ in the same way as `writes`
 restores            the number of etcd restores that the masters have detected, in ten digits
 

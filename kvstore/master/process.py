@@ -196,7 +196,7 @@ async def _run(
     name = _own_name(addresses[0])
     if isinstance(state, EtcdState):
         state.introduce(name, options.strike_off_s)
-    watch = HealthWatch(master, leadership, name, options.strike_off_s)
+    watch = HealthWatch(master, leadership, name, options.strike_off_s, log)
     calls = Calls(master, leadership, tenants, watch, log)
     loop.add_reader(master.calls_fd(), _answer_calls, master, server, calls, set())
     syncing = asyncio.create_task(leadership.run(server.look_again))

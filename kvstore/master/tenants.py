@@ -1,4 +1,4 @@
-"""Lists tenants and namespaces, and clears namespaces, for gRPC and the command line.
+"""Lists tenants and namespaces, and clears or unpins namespaces, for gRPC and the command line.
 
 A `tenant` argument is the tenant of the caller's token. It is empty for the cluster's token, which
 has full access.
@@ -27,7 +27,7 @@ COUNTS: Final = (
     *("requested", "hits", "read_bytes", "put_bytes"),
 )
 # Add new counters to `SUMS`. A counter in `COUNTS` would need its own field in the gRPC API.
-SUMS: Final = (*COUNTS, "dram_evictions", "ssd_evictions")
+SUMS: Final = (*COUNTS, "dram_evictions", "ssd_evictions", "timed_pin_bytes")
 
 
 class Tenants:
@@ -104,12 +104,7 @@ class Tenants:
         Raises InvalidArgument for an unknown namespace, and StateUnavailable if the caller should
         retry later.
         """
-        if name.hex() not in [space["id"] for space in self.namespaces(tenant)]:
-            raise InvalidArgument(f"id {show(name.hex())} is no namespace's; list them")
-        if not self._master.settled():
-            raise StateUnavailable(
-                "the master has just started, or misses nodes; retry in a few seconds"
-            )
+        self._check_changeable(name, tenant)
         version = await self._leadership.clear(name)
         self._log.write("info", "namespace cleared", {"id": name.hex(), "version": version})
         loop = asyncio.get_running_loop()
@@ -117,6 +112,46 @@ class Tenants:
         while loop.time() < until and any(not node.suspect for node in self.unreached(name)):
             await asyncio.sleep(POLL_S)
         return version, self._behind(name)
+
+    async def end_timed_pins(self, name: bytes, tenant: str, within_s: float) -> dict[str, Any]:
+        """Ends a namespace's timed pins, and waits up to `within_s` for the nodes to confirm.
+        Returns the bytes that such pins held before and hold now, and the nodes that cannot be
+        told. Raises the same errors as `clear`.
+        """
+        self._check_changeable(name, tenant)
+
+        def held() -> int:
+            uses = self._master.uses()
+            return sum(counts["timed_pin_bytes"] for known, *_, counts in uses if known == name)
+
+        before = held()
+        self._master.end_timed_pins(name)
+        self._log.write("info", "timed pins ended", {"id": name.hex(), "bytes": before})
+        loop = asyncio.get_running_loop()
+        until = loop.time() + within_s
+        while (left := held()) and loop.time() < until:
+            await asyncio.sleep(POLL_S)
+        holders = {
+            at
+            for known, _, _, nodes, _ in self._master.namespaces()
+            if known == name
+            for at in nodes
+        }
+        untold = [
+            node.address
+            for node in members(self._master)
+            # Wire version 5 brought timed pins, and version 6 the order to end them.
+            if node.number in holders and (node.suspect or node.state["wire"] == 5)
+        ]
+        return {"before": before, "left": left, "untold": untold}
+
+    def _check_changeable(self, name: bytes, tenant: str) -> None:
+        if name.hex() not in [space["id"] for space in self.namespaces(tenant)]:
+            raise InvalidArgument(f"id {show(name.hex())} is no namespace's; list them")
+        if not self._master.settled():
+            raise StateUnavailable(
+                "the master has just started, or misses nodes; retry in a few seconds"
+            )
 
     def unreached(self, name: bytes) -> list[Node]:
         """Returns the nodes that might still serve old blocks after the namespace was cleared."""

@@ -23,6 +23,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.node.advertise import expand
 
 PORT: Final = 7400
+CONNECTIONS_DEFAULT: Final = 65536  # This serves 128 hosts with eight ranks each.
 SOCKET_PATH_BYTES_MAX: Final = 107  # Linux allows at most 107 bytes in a unix socket's path.
 PATHS_MAX: Final = 16
 COPY_RATE_MIN: Final = 1 << 20
@@ -41,7 +42,7 @@ class NodeOptions:
         path in a private folder, and an empty string disables the socket.
     token_file: the file with the token that clients need, required for non-loopback addresses.
     io_threads: the number of threads that serve connections. 0 chooses by the CPU count.
-    connections_max: the connection limit. Each client uses a few connections.
+    connections_max: the connection limit. A client uses up to 33 connections.
     numa_node: the NUMA node to run on. The pool is allocated there unless `memory.numa` is set.
     master: the masters to join, separated by commas. A DNS name with several IP addresses counts as
         one master per address.
@@ -69,7 +70,7 @@ class NodeOptions:
     socket: str | None = None
     token_file: str | None = None
     io_threads: int = 0
-    connections_max: int = 1024
+    connections_max: int = CONNECTIONS_DEFAULT
     numa_node: int | None = None
     master: str | None = None
     advertise: str | None = None

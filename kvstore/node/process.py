@@ -21,7 +21,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TextIO
+from typing import TYPE_CHECKING, Any, Final, Literal, TextIO
 
 from kvstore import __version__, _core
 from kvstore.config import StoreOptions, check_reach, connections_within_limit, split_address
@@ -40,7 +40,7 @@ from kvstore.errors import CannotListen, DiskUnavailable, NotEnoughMemory
 from kvstore.local import look_for_ucx, make_node
 from kvstore.node.disk_space import watching_space
 from kvstore.node.holders import Holder, close_all, holder_at, is_host_short_of_memory
-from kvstore.node.options import NodeOptions, numa_cpus
+from kvstore.node.options import CONNECTIONS_DEFAULT, NodeOptions, numa_cpus
 from kvstore.spec import OWN_NAMESPACE
 from kvstore.tokens import Token
 
@@ -58,6 +58,8 @@ ECHO_S = 0.5
 EXIT_CUT_SHORT: Final = 1
 STDIN: Final = 0
 NOTICES_POLL_MS: Final = 500
+_CONNECTIONS_FEW: Final = 1024
+_Drain = Literal["final", "restart"]
 
 
 def run_node(
@@ -126,8 +128,9 @@ def run_node(
         if holder:
             node.begin_keeping_pool()
         _log_stopping(reason, options, log, keeps_pool=bool(holder), has_ssd=journal is not None)
+        drain: _Drain = "final" if reason == "SIGINT" else "restart"
         drains = holder is None and not outdated
-        in_time = _stop(server, journal, log, signals, options, path, drains=drains)
+        in_time = _stop(server, journal, log, signals, options, path, drain if drains else None)
         if holder:
             _hand_over(node, holder, options, log)
         _log_stopped(server, log, in_time=in_time)
@@ -256,7 +259,9 @@ def _listen(
         look_for_ucx()
         log.write("info", "ucx", {"does": "opens it, and registers the pool in the background"})
     connections = connections_within_limit(options.connections_max)
-    if connections < options.connections_max:
+    # The default suits a large cluster, so a small one should not be warned that it gets less.
+    is_default = options.connections_max == CONNECTIONS_DEFAULT
+    if connections < (_CONNECTIONS_FEW if is_default else options.connections_max):
         fields = {"connections_max": connections, "remedy": "raise ulimit -n, or LimitNOFILE"}
         log.write("warning", "few open files", fields)
     with _socket_path(options, environment, log) as path, _open_to_group(options):
@@ -324,14 +329,13 @@ def _stop(
     signals: int,
     options: NodeOptions,
     path: str,
-    *,
-    drains: bool,
+    drain: _Drain | None,
 ) -> bool:
     """Shuts the node down, and returns whether its running requests finished in time.
 
-    If `drains` is set, the node first moves its blocks to other nodes. It then finishes its
-    requests, and flushes DRAM to the SSD tier if it has one. Another stop signal during the
-    shutdown ends the process immediately.
+    With a `drain`, the node first moves its blocks to other nodes, and after a final one the
+    masters do not wait for its return. It then finishes its requests, and flushes DRAM to the SSD
+    tier if it has one. Another stop signal during the shutdown ends the process immediately.
     """
     done = os.eventfd(0, os.EFD_CLOEXEC)
     outcome: list[bool | BaseException] = []
@@ -339,8 +343,8 @@ def _stop(
     def stop() -> None:
         try:
             left_s, began = options.stop_s, time.monotonic()
-            if drains and options.master is not None:
-                _drain(server, log, options.stop_s * DRAIN_SHARE)
+            if drain and options.master is not None:
+                _drain(server, log, options.stop_s * DRAIN_SHARE, is_final=drain == "final")
                 left_s = max(0, left_s - (time.monotonic() - began))
             in_time = server.stop(int(left_s * 1e9))
             if journal is not None:
@@ -373,8 +377,8 @@ def _stop(
     return outcome[0]
 
 
-def _drain(server: _core.Server, log: Log, within_s: float) -> None:
-    stage, moved, left, _ = server.drain(int(within_s * 1e9))
+def _drain(server: _core.Server, log: Log, within_s: float, *, is_final: bool) -> None:
+    stage, moved, left, _ = server.drain(int(within_s * 1e9), is_final)
     if stage == "running":
         fields = {
             "moved": moved,

@@ -153,13 +153,16 @@ class PageTransfers:
         array: npt.NDArray[np.uint8],
         timeout: float | None,
         strided: tuple[int, int, int] | None = None,
+        shared_by: tuple[int, int] | None = None,
     ) -> None:
         transfer = Transfer(
             self._transfers, buffers, lambda done: GetResult(*done.get_result(buffers))
         )
         timeout_ns = self._timeout_ns(timeout)
         block_bytes = buffers.block_bytes(0) if len(pages) else 0
-        self._native.get_async(array, buffers, timeout_ns, transfer, strided, timeout is None)
+        self._native.get_async(
+            array, buffers, timeout_ns, transfer, strided, timeout is None, shared_by
+        )
         self._track(_TrackedTransfer(tag, True, pages, transfer, block_bytes))
 
     def _start_layer_save(

@@ -318,12 +318,22 @@ class GroupCache(PageTransfers):
                     buffers = self._checked_buffers(
                         tag, share.pages, numbers[chosen], loads=True, ordered=ordered
                     )
-                    gets.append((numbers[chosen], buffers, row[span.first + chosen], share.strided))
-        for numbers, buffers, row, strided in gets:
-            self._start_load(tag, numbers, buffers, row, timeout, strided)
+                    how = share.strided, self._shared_by(span.group, size)
+                    gets.append((numbers[chosen], buffers, row[span.first + chosen], how))
+        for numbers, buffers, row, how in gets:
+            self._start_load(tag, numbers, buffers, row, timeout, *how)
         if not gets:
             self._nothing_to_move(tag, loads=True)
         return blocks
+
+    def _shared_by(self, group: int, writers: int) -> tuple[int, int] | None:
+        """Returns this rank's place among those that read the same block, and their number.
+
+        Returns None if no other rank needs the same bytes of it.
+        """
+        rank, ranks = self._keys.spec.rank, self._keys.spec.world_size
+        readers = ranks // writers
+        return (rank % readers, readers) if self._keys.own_size(group) < ranks > writers else None
 
     def load_layers(
         self, keys: Keys, spans: Sequence[Span], *, tag: Hashable, timeout: float | None = None

@@ -1,10 +1,12 @@
 """An operations drill that checks the guarantees of a cluster with every feature enabled.
 
 Three masters on etcd and four full nodes (sites.py) serve verified traffic (checked_clients.py).
-Each link of a node goes down, all daemons restart in turn, and a node is drained and stopped. Every
-step runs even if an earlier one failed, and all failed checks are listed at the end.
+Each link of a node goes down, all daemons restart in turn, a node is drained and stopped, and timed
+pins fill the pools. Every step runs even if an earlier one failed, and all failed checks are listed
+at the end. The health verdict must be bad while the traffic fails, and good again afterwards.
 """
 
+import itertools
 import json
 import subprocess
 import sys
@@ -16,8 +18,17 @@ from pathlib import Path
 
 import pytest
 from builders import write_private
-from checked_clients import BLOCK_BYTES, NEVER, Documents, Prompts, Removals, Upserts
-from links import in_own_network
+from checked_clients import (
+    BLOCK_BYTES,
+    FAILED_S,
+    NEVER,
+    Documents,
+    Prompts,
+    Removals,
+    Upserts,
+    Verdicts,
+)
+from links import TOKEN, in_own_network
 from nodes import MIB, until
 from sites import NETWORKS, SSD_MIB, Site
 
@@ -30,18 +41,21 @@ WATCHED_MIN = 1000  # Measuring a survival rate of 99.9% takes at least this man
 FULL = 0.5
 # Repair starts within this many seconds after a node stops responding.
 NOTICED_S = max(SUSPECT_S, REPAIR_S) + 4
+RECOVERY_S = 120  # The verdict is healthy this long after the last fault has been mended.
 STILL_S, DRAIN_S, REPAIR_MAX_S = 3, 45, 30
 TENANT, QUOTA = "alice", ("--dram", "40MiB", "--ssd", "100MiB")
 OF_TENANT = kvstore.BlockSpec("drill", block_bytes=BLOCK_BYTES, tenant=TENANT)
 OF_OTHERS = kvstore.BlockSpec("drill", block_bytes=BLOCK_BYTES)
+HOARD = kvstore.BlockSpec("hoard", block_bytes=BLOCK_BYTES)
 REMOVED = kvstore.BlockSpec("removed", block_bytes=BLOCK_BYTES)
 
 
 @pytest.mark.long
+@pytest.mark.timeout(1000)
 def test_a_full_cluster_keeps_its_promises_through_lost_links_a_rollout_and_a_drain(
     tmp_path, capsys
 ):
-    check_drill(__file__, tmp_path, capsys, timeout_s=600)
+    check_drill(__file__, tmp_path, capsys, timeout_s=900)
 
 
 def check_drill(file, tmp_path, capsys, timeout_s):
@@ -52,6 +66,13 @@ def check_drill(file, tmp_path, capsys, timeout_s):
         print("", *(f"{'ok' if holds else 'BROKEN':7}{text}" for text, holds in lines), sep="\n")
     broken = [text for text, holds in lines if not holds]
     assert not broken, "\n".join([*broken, f"The daemons' logs are in {tmp_path}."])
+
+
+def holds_soon(condition, timeout_s):
+    deadline = time.monotonic() + timeout_s
+    while not (holds := condition()) and time.monotonic() < deadline:
+        time.sleep(0.5)
+    return holds
 
 
 def mib(copied):
@@ -84,6 +105,8 @@ class Drill(ExitStack):
             self.attempt(self.lose_link, network)
         self.attempt(self.roll)
         self.attempt(self.drain)
+        self.attempt(self.hoard)
+        self.attempt(self.recover)
         self.close()
         self.sum_up()
 
@@ -138,13 +161,15 @@ class Drill(ExitStack):
         self.add(Upserts(site.address, site.token))
         for stream in streams:
             stream.period_s = 0.02
+        deadline = time.monotonic() + 90
         for node in site.nodes:
             while node.figure("kvstore_node_ssd_written_bytes_total") < 1.1 * SSD_MIB * MIB:
-                assert time.monotonic() < self._began + 90, "the tiers do not fill"
+                assert time.monotonic() < deadline, "the tiers do not fill"
                 time.sleep(0.5)
         for stream in streams:
             stream.period_s = Prompts.period_s
         self.documents = self.add(Documents(site.connect(OF_TENANT, token)))
+        self.verdicts = self.add(Verdicts(site.address, TOKEN.encode(), self.clients))
         self.check_full("at the start")
 
     def rest(self):
@@ -228,6 +253,32 @@ class Drill(ExitStack):
         self.say(f"drain: {text}: {ratio:.2f} times, of {COPIED_MAX} allowed", ratio <= COPIED_MAX)
         if not copied["drain"]:
             self.say("drain: it has copied nothing", False)
+
+    def hoard(self):
+        """Fills each node's DRAM with timed pins, so that the traffic fails, and then ends them."""
+        for node in self.site.nodes:
+            with node.connect(HOARD) as store:
+                for batch in (64, 1):
+                    for number in itertools.count():
+                        names = [f"{node.name} {batch} {number} {i}" for i in range(batch)]
+                        is_stored = store.put(names, [bytes(BLOCK_BYTES)] * batch, chain=False).ok
+                        if not store.pin(names, ttl_s=3600) or not is_stored:
+                            break
+        judged = ("false verdicts", "verdicts on failing traffic")
+        before = sum(self.verdicts.counts[name] for name in judged)
+        has_failed = holds_soon(
+            lambda: sum(self.verdicts.counts[name] for name in judged) > before + 2, 3 * FAILED_S
+        )
+        causes = sorted({each.cause for each in self.verdicts.problems()})
+        self.say(f"timed pins: the traffic fails, and the verdict names {causes}", has_failed)
+        self.site.command("namespaces", "unpin", "--model", "hoard", "--connect", self.site.address)
+
+    def recover(self):
+        began = time.monotonic()
+        holds_soon(lambda: not self.verdicts.problems(), RECOVERY_S)
+        left = [f"{each.cause} {each.subject}" for each in self.verdicts.problems()]
+        took = f"{time.monotonic() - began:.0f} s after the last fault was mended"
+        self.say(f"{took}, the verdict names {left or 'no problem'}", not left)
 
     def sum_up(self):
         counts = self.counts()

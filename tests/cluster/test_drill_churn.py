@@ -1,21 +1,22 @@
 """Tests that removals succeed and persist in a full cluster with node churn and a dead disk.
 
 Every minute a node is drained, crashes or loses its host, and is replaced as by an autoscaler. Each
-new node has a new address, and nobody runs `kvstore forget`.
+new node has a new address, and nobody runs `kvstore forget` before the end.
 """
 
 import itertools
 import sys
 import time
 from base64 import b64decode, b64encode
+from contextlib import suppress
 from pathlib import Path
+from subprocess import CalledProcessError
 
 import pytest
 from checked_clients import Workload
 from journals import limit_file_size
 from links import run
-from nodes import until
-from sites import NETWORKS, NODES, Node
+from sites import NETWORKS, NODES
 from test_drill import REMOVED, Drill, check_drill
 
 MINUTES, SILENCE_S = 20, 30
@@ -62,6 +63,8 @@ class Churn(Drill):
         self.say(f"etcd has at most {first} bytes, and then {second}", second <= LEVEL * first)
         off = self.site.nodes[0].figure("kvstore_node_ssd_disks_off")
         self.say(f"disks that are off: {off:g}", off == 1)
+        self.attempt(self.mend)
+        self.attempt(self.recover)
         self.close()
         self.sum_up()
 
@@ -74,11 +77,17 @@ class Churn(Drill):
         return sum(len(b64decode(of.get(part, ""))) for of in lines for part in ("key", "value"))
 
     def replace(self, way, number):
-        site = self.site
-        site.nodes.append(Node(site, number))
-        site.callback(site.nodes[-1].kill)
-        until(site.nodes[-1].is_ready)
-        way(site.nodes.pop(1))
+        self.site.add_node(number)
+        way(self.site.nodes.pop(1))
+
+    def mend(self):
+        """Each node has died beside its successor, so only one more makes up for the losses."""
+        limit_file_size(self.site.nodes[0].pid)
+        self.site.add_node(NODES + MINUTES)
+        for each in self.verdicts.problems():
+            if each.cause == "node_silent":
+                with suppress(CalledProcessError):  # The node may have just expired.
+                    self.site.command("forget", each.subject, "--connect", self.site.address)
 
     def scale_in(self, node):
         self.site.command("drain", node.address, timeout_s=120)

@@ -18,7 +18,7 @@ from checked_clients import MixedSizes
 from nodes import until
 from stalling_proxy import VALUE, StallingProxy
 from stored import succeeds
-from test_drill import REPAIR_MAX_S, Drill, check_drill
+from test_drill import REPAIR_MAX_S, Drill, check_drill, holds_soon
 
 import kvstore
 
@@ -33,13 +33,6 @@ PINS, SIZE = [f"pin {number}" for number in range(16)], 16384
 @pytest.mark.timeout(1800)
 def test_nothing_that_has_returned_comes_undone(tmp_path, capsys):
     check_drill(__file__, tmp_path, capsys, timeout_s=1700)
-
-
-def holds_soon(condition, timeout_s):
-    deadline = time.monotonic() + timeout_s
-    while not (holds := condition()) and time.monotonic() < deadline:
-        time.sleep(0.5)
-    return holds
 
 
 class Seeded(Drill):
@@ -58,6 +51,7 @@ class Seeded(Drill):
             for event in self.chooser.sample(events, len(events)):
                 self.attempt(event, self.chooser.choice(self.site.nodes))
                 self.attempt(self.check_pins, event.__name__)
+        self.attempt(self.recover)
         self.close()
         self.sum_up()
 

@@ -24,7 +24,7 @@ from kvstore.cli import doctor
 from kvstore.cli import health as asking
 from kvstore.cli.health import health_at
 from kvstore.daemon.health import MasterStatus, by_cause, diagnose, problem
-from kvstore.master import health
+from kvstore.master import health, incidents
 from kvstore.master.etcd import EtcdState
 from kvstore.replay.processes import NodeAddress
 
@@ -50,12 +50,11 @@ def new_chains(store, blocks=1):
 
 def test_problems_are_ranked_and_a_long_list_is_cut():
     nodes = [{"address": f"n{n}", "suspect": n > 1, "disks_off": 1} for n in range(9)]
-    nodes[1] |= {"restarting": True}
     found = diagnose(nodes, [MasterStatus("m", role="standby")])
     assert [sentence for sentence, _ in by_cause(found)] == [
         "No master leads.",
         "A node does not report: n2, n3, n4, n5, n6 and 2 more.",
-        "A disk is off: n0.",
+        "A disk is off: n0, n1.",
     ]
 
 
@@ -63,29 +62,39 @@ def test_problems_are_ranked_and_a_long_list_is_cut():
 def verdict(monkeypatch):
     """Provides a function that computes a mock master's health report at a given time.
 
-    Each letter in `up` and `silent` is one node. Silent nodes last reported at time 0.
+    Each letter in `up` and `silent` is one node. Silent nodes last reported at time 0. `facts`
+    apply to the first node. With `restarts`, a new master takes over, and has only the stored note.
     """
     clock, master = mock.Mock(), mock.Mock()
     state = mock.Mock(behind=False, trouble="", other_masters=())
     monkeypatch.setattr(health, "time", clock)
-    master.complaints.return_value = [], [], 0
-    plain = {"release": kvstore.__version__, "epoch": 1, "absent": False, "disks_off": 0}
+    monkeypatch.setattr(incidents, "time", clock)
+    master.complaints.return_value = [], [], 0, [], []
+    master.health_note.return_value = b""
+    master.set_health_note = lambda note: setattr(master.health_note, "return_value", note)
+    plain = {"release": kvstore.__version__, "epoch": 1, "absent": False, "disks_off": 0, "wire": 6}
+    plain |= {"restoring": False, "crash_seen_s": None}
 
-    def arrange(now, up, silent="", trouble=""):
+    def arrange(now, up, silent="", trouble="", **facts):
         clock.monotonic.return_value, state.trouble = now, trouble
+        clock.time.return_value = 1e9 + now
         master.leadership.return_value = 1, not trouble
         master.members.return_value = [
             plain | {"address": at, "suspect": at in silent, "reported_s": now * (at in up)}
             for at in up + silent
         ]
+        master.members.return_value[0] |= facts
 
-    def judge(*facts, **more):
+    def judge(*facts, restarts=False, **more):
+        nonlocal watch
         arrange(*facts, **more)
+        if restarts:
+            watch = health.HealthWatch(master, state, "m", 600, mock.Mock())
         watch.poll()
         return {each.cause: each.detail for each in watch.problems}
 
     arrange(0, "abcde")
-    watch = health.HealthWatch(master, state, "m", 600)
+    watch = health.HealthWatch(master, state, "m", 600, mock.Mock())
     return judge
 
 
@@ -94,6 +103,39 @@ def test_nodes_without_a_successor_count_for_an_hour(verdict):
     assert verdict(601, "a") == {"nodes_lost": "4 of 5"}
     assert verdict(700, "abx") == {"nodes_lost": "2 of 5"}
     assert verdict(4201, "abx") == {}
+
+
+def test_a_new_master_knows_of_silent_lost_and_crashed_nodes(verdict):
+    assert verdict(100, "abcd", "e") == {"node_silent": ""}
+    assert verdict(200, "abcd", "e", restarts=True) == {"node_silent": ""}
+    assert verdict(801, "abcd") == {"nodes_lost": "1 of 5"}
+    assert verdict(900, "abcd", restarts=True) == {"nodes_lost": "1 of 5"}
+    assert verdict(910, "abcdx", crash_seen_s=909) == {"node_crashed": ""}
+    assert verdict(920, "abcdx", restarts=True) == {"node_crashed": ""}
+    assert verdict(970, "abcdx", restarts=True) == {}
+
+
+@pytest.mark.parametrize("state", ["restarting", "restoring"])
+def test_a_restart_is_a_problem_once_it_is_overdue(verdict, state):
+    assert verdict(10, "abcde", **{state: True}) == verdict(69, "abcde", **{state: True}) == {}
+    assert verdict(70, "abcde", **{state: True}).keys() == {"restart_overdue"}
+    assert verdict(71, "abcde") == {}
+
+
+@pytest.mark.parametrize(
+    ("recent", "causes"),
+    [
+        ({"stored": 1000, "dropped": 400, "demoted": 20, "not_demoted": 80}, []),
+        ({"refused": 7}, []),
+        ({"stored": 100, "refused": 100}, ["puts_not_kept"]),
+        ({"stored": 100, "dropped": 50}, ["puts_not_kept"]),
+        ({"stored": 100, "demoted": 10, "not_demoted": 90}, ["ssd_not_kept"]),
+        ({"corrupt": 1}, ["corrupt_blocks"]),
+    ],
+)
+def test_a_node_is_judged_by_what_becomes_of_its_blocks(recent, causes):
+    node = {"address": "n", "disks_off": 0, "busy_bytes": 0, "capacity_bytes": 9, "recent": recent}
+    assert [each.cause for each in diagnose([node], [])] == causes
 
 
 @pytest.mark.parametrize(("up", "gone_s"), [("abcdx", 601), ("abcd", 60)])
@@ -165,11 +207,12 @@ def test_every_tool_leads_with_a_silent_node(tmp_path):
         at = pool.master.address
         expect(at, ("no_nodes", ""))
         node = pool.node("")
+        pool.node("")
         with node.paused():
             expect(at, ("node_silent", node.address))
             shown = run("stat", at, "--check", code=1)
             assert shown.startswith("not healthy: 1 problem\n1. A node does not report, for ")
-            assert "has room" not in shown
+            assert shown.count("has room") == 1
             told = json.loads(run("stat", at, "--json"))
             assert told["health"]["problems"][0]["for_s"] >= 3
             assert {of["version"] for of in told["nodes"] + told["masters"]} == {

@@ -213,6 +213,23 @@ def test_a_node_that_is_silent_and_then_gone(tmp_path):
         assert_missed(store, 1, "node_away", new=2)
 
 
+@pytest.mark.slow
+def test_cleared_blocks_are_not_blamed_on_their_dead_node(tmp_path):
+    with Pool(tmp_path, "--suspect-s", "1.5", "--state", str(tmp_path / "state")) as pool:
+        first, second, _ = (pool.node("") for _ in range(3))
+        store = pool.store()
+        put(store, 1, node=first.address)
+        first.kill()
+        until(lambda: pool.states()[first.address]["suspect"])
+        store.clear()
+        assert_missed(store, 1, "cleared", new=2)
+        put(store, 2, node=second.address)
+        pool.barrier(store)
+        second.kill()
+        until(lambda: pool.states()[second.address]["suspect"])
+        assert_missed(store, 2, "node_away")
+
+
 @pytest.mark.long
 def test_older_nodes_and_masters(tmp_path):
     with Pool(tmp_path) as pool:

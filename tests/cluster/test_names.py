@@ -149,6 +149,19 @@ def test_an_earlier_put_that_is_reported_late_never_stays_alone(cluster):
     until(lambda: generation_at(store, CHANGED) is None)
 
 
+@pytest.mark.parametrize("first_node", [0, 1])
+def test_a_put_that_replaces_a_value_does_not_say_that_it_exists(cluster, first_node):
+    """The chain's first name is missing, so the put sends the second one without asking for it."""
+    nodes = [cluster.node("a"), cluster.node("b")]
+    put(store_at(cluster, nodes[0]), SAME, 0)
+    store = cluster.store(block_bytes=None, replicas=2)
+    values = [block(number, SIZE, 1) for number in (CHANGED, SAME)]
+    result = store.put([str(CHANGED), str(SAME)], values, node=nodes[first_node].address)
+    assert list(result) == [kvstore.Status.OK] * 2
+    until(lambda: generation_at(store_at(cluster, nodes[0]), SAME) != 0)
+    assert generation_at(store, SAME) == 1
+
+
 def test_new_names_beside_a_warm_restart_are_not_stored(cluster):
     holder, other = holder_of_old_values(cluster, kept=True), cluster.node("other")
     assert holder.stop() == 0

@@ -2,16 +2,20 @@
 
 import re
 import time
+from dataclasses import replace
 
 import pytest
+from builders import write_private
 from etcd import DIRECT
-from nodes import until
+from nodes import NodeProcess, until
 from pool import CHAIN_BLOCKS, SPEC, Pool, keys_of, put, read
 from stored import SECRET, TIMEOUT_S, Stored
 
 import kvstore
+from kvstore.cli.explain import demand_at
 from kvstore.cli.tenants import call
 from kvstore.demand import facts_spec
+from kvstore.tokens import tenant_token
 
 pytestmark = pytest.mark.slow
 
@@ -89,4 +93,20 @@ def test_a_namespace_ends_in_a_store_without_a_master():
             job.match_prefix(job.keys(range(32)))
         del job
         until(lambda: [space.model for space in store.demand().namespaces] == [SPEC.model])
-        assert store.demand().tokens == 32
+        assert store.demand().tokens == store.demand().recent.unsplit_tokens == 32
+
+
+def test_a_salted_tenants_engine_settings_last_as_long_as_its_namespace(tmp_path):
+    spec = kvstore.BlockSpec("m", block_bytes=64, tenant="alice", salt=b"hers")
+    options = {"token": tenant_token(SECRET, "alice"), "timeout_s": 30}
+    token = write_private(tmp_path / "token", SECRET.decode())
+    with (
+        NodeProcess(tmp_path, token_file=str(token)) as node,
+        kvstore.connect(node.address, spec, **options),
+    ):
+        kvstore.connect(node.address, facts_spec(spec, {"a setting": "on"}), **options).close()
+        # A namespace that has gone idle later shows by its end that the settings' time has come.
+        kvstore.connect(node.address, replace(spec, model="job"), **options).close()
+        until(lambda: "job" not in {of.model for of in demand_at(node.address, SECRET).namespaces})
+        (space,) = (of for of in demand_at(node.address, SECRET).namespaces if of.model == "m")
+        assert list(space.facts) == ["a setting"]

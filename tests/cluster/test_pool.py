@@ -159,6 +159,7 @@ def served(pool, nodes):
 
 
 @pytest.mark.slow
+@timing(slow_call=3600)  # On a busy machine, the client would avoid one of the nodes as slow.
 def test_reads_spread_over_replicas_and_find_a_new_one(pool):
     nodes = [pool.node(host, hot_fraction=0) for host in "ab"]
     store, out = pool.store(), np.zeros((CHAIN_BLOCKS, BLOCK_BYTES), np.uint8)

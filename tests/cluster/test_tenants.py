@@ -115,9 +115,9 @@ def test_a_digest_that_stands_for_a_salt_cannot_be_another_tenants(pool):
 
 
 def greeted(address, token, tenant):
-    """Opens a connection with wire version 4, without verifying the server's proof of the token."""
+    """Opens a connection with wire version 6, without verifying the server's proof of the token."""
     record = replace(SPEC, tenant=tenant).canonical()
-    hello = raw.encode("Hello", **raw.hello_fields(version_min=2, version_max=4, record=record))
+    hello = raw.encode("Hello", **raw.hello_fields(version_min=2, version_max=6, record=record))
     hello += struct.pack("<II", 0, len(tenant)) + tenant.encode()
     line = raw.Line(address)
     line.socket.sendall(raw.frame("Hello", hello))
@@ -145,7 +145,7 @@ def test_every_wire_message_wants_a_token_and_a_tenant_sends_only_its_own(pool):
         Call Explain HitStats Watch Sever Defer Chain MatchGroups ClientCounters Probe"""
     types = re.findall(r"^(\d\d| \d) ([A-Z]\w+)", raw.WIRE.read_text(), re.MULTILINE)
     numbers = {name: int(number) for number, name in types}
-    assert sorted(numbers.values()) == list(range(1, 90))
+    assert sorted(numbers.values()) == list(range(1, 92))
     node, alice = pool.node(""), pool.of("alice", ALICE)
     put(alice, 1)
     for address, (name, number) in product((node.address, pool.master.address), numbers.items()):

@@ -78,6 +78,19 @@ TEST_CASE("a node that comes back under its epoch is the same") {
   CHECK(!master.members(0).at(0).node.suspect);
 }
 
+TEST_CASE("a lookup tells silent nodes from others while the members are locked") {
+  const Index index(0);
+  const Tenancy tenancy;
+  Members members({}, [](Member&, Members::Event) {});
+  const auto lock = members.lock();
+  const NodeNumber heard = members.add({0, 1, "a:1", "a", kGiB, false, {}}, 0).node.number;
+  const NodeNumber silent = members.add({0, 2, "b:1", "b", kGiB, true, {}}, 0).node.number;
+  const Namespaces namespaces;
+  const ClusterHoldings holdings(index, tenancy, namespaces, members);
+  CHECK(holdings.are_silent(std::array{silent, silent + 1}));
+  CHECK_FALSE(holdings.are_silent(std::array{silent, heard}));
+}
+
 TEST_CASE("another epoch at an address ends the one before") {
   Master master(1, {}, 0);
   const NodeNumber first = join(master, 100, "a"), second = join(master, 101, "b");

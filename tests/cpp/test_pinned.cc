@@ -274,6 +274,39 @@ TEST_CASE("a damaged block does not stay on the GPU") {
   }
 }
 
+TEST_CASE("without checking threads, a save has checksums and a local load is not checked") {
+  Pinned pinned(embedded_and_mapped(), device_with("KVSTORE_GPU_CHECK_THREADS", "0"));
+  pinned.pin();
+  const std::vector<BlockKey> keys = keys_of(1, 1);
+  REQUIRE(all(pinned.engine.put(*pinned.store, keys).statuses, Status::kOk));
+  const auto leases = pinned.store->lookup(keys, 0, true);
+  CHECK(all(pinned.store->verify(*leases), Status::kOk));
+  // The load gets wrong checksums, so that the node's scrubber has nothing to find.
+  const std::vector<uint32_t> wrong(leases->items[0]->parts.size());
+  leases->items[0]->parts = wrong;
+  pinned.engine.wipe(0, 0);
+  const DeviceUse use = pinned.engine.use();
+  const auto read = [&](size_t first, const Memories& into, const CallLimits& limits) {
+    return pinned.store->read(*leases, first, into, {}, limits);
+  };
+  CHECK(all(fill_blocks(*pinned.store, pinned.engine.pages(0, 1), &use, soon(), read).statuses,
+            Status::kOk));
+  CHECK(pinned.engine.holds(0, 1));
+  pinned.store->release(*leases);
+}
+
+TEST_CASE("a pool beyond the budget says at once how much of it will be pinned") {
+  constexpr uint64_t kPoolBytes = uint64_t{480} << 30;
+  const Device& device = device_with();
+  take_warnings();
+  PoolPin growing;  // None of its memory is backed yet, so nothing is pinned.
+  growing.start(device, {reinterpret_cast<uint8_t*>(kFrameBytes), kPoolBytes}, [] { return 0; });
+  const std::vector<std::string> warnings = take_warnings();
+  REQUIRE(warnings.size() == 1);
+  CHECK(has(warnings[0], "about 26% of the pool's 491520 MiB"));
+  CHECK(has(warnings[0], "KVSTORE_GPU_PIN_BUDGET_MIB=9"));
+}
+
 TEST_CASE("the fake notices a chunk that is taken for pinned and is not") {
   Pinned pinned(false);
   fake_settle();

@@ -83,6 +83,17 @@ TEST_CASE("hints leave later prompts newer, and an old block that has only arriv
   CHECK((!node.holds(15) && node.holds(14) && node.holds(30)));
 }
 
+TEST_CASE("a hinted block dates from its prompt's lookup, and not from the hint's arrival") {
+  PlannedNode node;
+  node.now += 10'000 * kMillisecond;
+  wire::EvictionPlan plan;
+  plan.hints.push_back({key_of(7), true, wire::EvictionHint::Occasion::kNewPrompt, 80'000});
+  Blocks& blocks = node.core.blocks;
+  blocks.hints.apply(plan, node.now);
+  const auto newest = blocks.replicas.candidates(Replicas::Scope::kAll, node.now).front();
+  CHECK((newest.key == key_of(7) && newest.age == 80 * kMillisecond));
+}
+
 TEST_CASE("periodic work skips a namespace while it is empty") {
   const Timed at_once(&timing_for_tests.member.empty_namespace, 0);
   Core core(1);
@@ -102,7 +113,7 @@ TEST_CASE("the master names tails first, and only while the nodes lack room") {
   std::vector<Index::Event> events;
   for (const BlockKey& key : keys_of(0, 96)) events.push_back({{key, TierKind::kMemory}, life});
   index.apply(events);
-  planner.add({keys_of(0, 48)}, kStart);
+  planner.add({keys_of(0, 48)}, kStart - 3 * kMillisecond);
   planner.add({keys_of(48, 48)}, kStart);
   const MemberTable members{{1, std::make_shared<Member>()}};
   wire::Report report;
@@ -112,7 +123,8 @@ TEST_CASE("the master names tails first, and only while the nodes lack room") {
   report.state.load.free_bytes = 8 * kBlockBytes;
   const auto wanted = planner.exchange(members, report, {}, true, kStart).hints;
   CHECK(std::ranges::count(wanted, true, &wire::EvictionHint::retain) == 96);
-  CHECK(wanted.size() == 96);
+  REQUIRE(wanted.size() == 96);
+  CHECK((wanted.front().age_us == 3'000 && wanted.back().age_us == 0));
   CHECK(std::ranges::count(wanted, wire::EvictionHint::Occasion::kNewPrompt,
                            &wire::EvictionHint::occasion) == 2);
 

@@ -12,6 +12,7 @@
 #include "wire/ucx_library.h"
 #include "wire/wire_cluster.h"
 #include "wire/wire_paths.h"
+#include "wire/wire_shared_reads.h"
 
 namespace kvstore::wire {
 namespace {
@@ -28,7 +29,7 @@ using Messages =
                Called, Ping, Sever, Severed, Put, Leave, Left, Reach, Reached, Fetch, Fetched,
                Sessions, SessionsAre, Explain, Explained, AskHitStats, HitStatsReply, Record,
                Recorded, Watch, Watched, Defer, Deferred, Chain, Chained, MatchGroups,
-               GroupsMatched, ClientCounters, CountersAdded, Probe, Probed>;
+               GroupsMatched, ClientCounters, CountersAdded, Probe, Probed, Share, Shared>;
 static_assert(std::tuple_size_v<Messages> == kTypesEnd - 1);
 
 template <class Use>

@@ -24,11 +24,9 @@ CAUSES: dict[str, dict[str, tuple[float | None, float | None]]] = {
     "KvstoreNoLeader": {"kvstore_master_leads": (1, 0)},
     "KvstoreDaemonDown": {f"up{NODE}": (1, 0), f"kvstore_node_build_info{NODE}": (1, None)},
     "KvstoreStateUnavailable": {"kvstore_master_state_up": (1, 0)},
-    "KvstoreNodeSilent": {f"kvstore_member_suspect{OF_NODE}": (0, 1)},
     "KvstoreNodeWithoutMaster": {"kvstore_node_master_up": (1, 0)},
     "KvstoreDiskOff": {"kvstore_node_ssd_disks_off": (0, 1)},
     "KvstoreCorruptBlocks": {"kvstore_node_corrupt_total": (0, 1)},
-    "KvstoreShortOfReplicas": {f"kvstore_member_short_blocks{OF_NODE}": (0, 5)},
     "KvstoreDisksBehind": {"kvstore_node_ssd_passed_over_total": (0, 1)},
     "KvstorePinsRefused": {"kvstore_node_pins_refused_total": (0, 1)},
     "KvstoreCallersRefused": {"kvstore_master_refused_total": (1, 60)},
@@ -41,8 +39,6 @@ CAUSES: dict[str, dict[str, tuple[float | None, float | None]]] = {
         "kvstore_node_ssd_written_bytes_total": (1, 16),
         "kvstore_node_ssd_capacity_bytes": (1000, 1000),
     },
-    "KvstoreNodeSlow": {f"kvstore_member_slow{OF_NODE}": (0, 1)},
-    "KvstoreRemovalsFail": {"kvstore_failed_removals_total": (0, 1)},
     "KvstorePathDown": {'kvstore_node_path_down{path="a"}': (0, 1)},
     "KvstoreEvictsYoungBlocks": {
         'kvstore_missed_tokens_total{cause="evicted_dram"}': (50, 50),
@@ -108,8 +104,28 @@ def test_unreachable_nodes_give_one_warning(tmp_path: Path) -> None:
     promtool(tmp_path, series, [answer(alerts, 5, {'{severity="warning"}': 1})])
 
 
-def test_each_cause_of_the_verdict_has_an_alert() -> None:
-    assert {of.alert for of in health.CAUSES.values()} <= {rule["alert"] for rule in GROUP["rules"]}
+# The master exports these two causes as gauges of their own, which the test above covers.
+@pytest.mark.parametrize("cause", sorted(health.CAUSES.keys() - {"no_leader", "state_unavailable"}))
+def test_each_cause_of_the_verdict_fires_its_alert_and_ends_it_at_once(
+    cause: str, tmp_path: Path
+) -> None:
+    name = f'kvstore_health_problem{{cause="{cause}",subject="n"}}'
+    series = {name: course(name, None, 1), "kvstore_master_leads": course("", 1, 1)}
+    firing = 'count by (alertname) (ALERTS{alertstate="firing"})'
+    own = {f'{{alertname="{health.CAUSES[cause].alert}"}}': 1.0}
+    end = BEFORE + DURING
+    over = end + 2 * (cause == "removals_failing")  # That alert bridges the gaps between failures.
+    promtool(tmp_path, series, [answer(firing, end - 1, own), answer("ALERTS", over, {})])
+
+
+def test_a_node_that_only_a_standby_misses_is_not_called_silent(tmp_path: Path) -> None:
+    series = {
+        'kvstore_master_leads{instance="leader"}': "1x5",
+        'kvstore_master_leads{instance="standby"}': "0x5",
+        'kvstore_health_problem{instance="standby",cause="node_silent",subject="a"}': "1x5",
+        'kvstore_health_problem{instance="leader",cause="node_silent",subject="b"}': "1x5",
+    }
+    promtool(tmp_path, series, [answer("count by (node) (ALERTS)", 5, {'{node="b"}': 1})])
 
 
 def test_a_dead_target_is_ours_by_its_job_or_by_what_it_has_served(tmp_path: Path) -> None:

@@ -38,6 +38,7 @@ def test_the_first_rank_of_sglang_counts_each_page_once():
         from kvstore.integrations.sglang.pages import Pages
         pages = object.__new__(Pages)
         pages.split, pages.block_bytes, pages.tags = 2, 8, ["left", "right"]
+        pages.shared_by = None
         pages.blocks = lambda count, _: np.zeros((2 * count, 8), np.uint8)
         backend = object.__new__(KvstoreHiCache)
         backend._store, backend._pools, backend._loads = store, {"kv": pages}, []

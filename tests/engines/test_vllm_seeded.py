@@ -55,6 +55,19 @@ def test_a_whole_batch_starts_with_answers_that_are_true_by_then(rig, node):
     }
 
 
+def test_decoded_tokens_are_saved_in_batches_and_the_next_turn_hits_them_all(rig, node):
+    assert rig("long_answers", "full", node.address, False) == {
+        "at its limit": [3, 0, 512],
+        "early": [3, 0, 512],
+        "early, and its pages are reused": [3, 1, 512],
+        "early, before a sleep": [3, 1, 320],
+    }
+
+
+def test_an_in_process_engine_leaves_no_decoded_block_for_a_later_step(rig, node):
+    assert rig("long_answers", "full", node.address, True)["early"] == [8, 0, 512]
+
+
 @pytest.mark.long
 @pytest.mark.timeout(FRESH_S + 600)
 def test_fresh_seeds(trial):

@@ -233,8 +233,11 @@ def order_in_runner_v2():
     """
     config = SimpleNamespace(use_v2_model_runner=True)
     method = internals.early_page_writers(config)[-1]
+    from kvstore.integrations.vllm.worker.worker import Worker
+
     seen = []
     worker, runner, step = mock.Mock(), mock.MagicMock(), mock.MagicMock()
+    worker.release_pages = lambda plan: Worker.release_pages(worker, plan)
     worker.fence = lambda pages: seen.append(["fence", pages])
     runner.kv_block_zeroer.zero_block_ids = lambda pages: seen.append(["zero", pages])
     step.kv_connector_metadata, step.new_block_ids_to_zero = Plan(fresh=[7]), [7]

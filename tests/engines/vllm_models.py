@@ -40,6 +40,7 @@ EXPERTS = {"num_local_experts": 2, "num_experts_per_tok": 2, "intermediate_size"
 CONFIGS = {
     "llama": {"model_type": "llama", "head_dim": 64},
     "llama-tuned": {"model_type": "llama", "head_dim": 64, "seed": 8},
+    "llama-one-head": {"model_type": "llama", "head_dim": 64, "num_key_value_heads": 1},
     "llama-large": {"model_type": "llama", "head_dim": 64, **LARGE},
     "llava": {"model_type": "llama", "head_dim": 64, "sees": True},
     "mistral": {"model_type": "mistral", "head_dim": 64, "sliding_window": 64},

@@ -31,7 +31,7 @@ import vllm_rig as rig
 
 # isort: split
 import numpy as np
-from vllm import SamplingParams
+from vllm import SamplingParams, envs
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.kv_cache_interface import MambaSpec
@@ -135,7 +135,8 @@ class LateCache:
 class Trial(rig.Engine):
     """An engine whose pages are stamped with the version of its weights too."""
 
-    def __init__(self, case, address, seed):
+    def __init__(self, case, address, seed, in_process=False):
+        envs.VLLM_ENABLE_V1_MULTIPROCESSING = not in_process  # The connector batches by this.
         self.faults, self.faulty, self.now = random.Random(f"faults {seed}"), True, 0
         self.counts, self.alive, self.announced = Counter(), weakref.WeakSet(), []
         self.version, self.cache_is_stale, self.spoilt = 0, False, set()
@@ -213,7 +214,10 @@ class Trial(rig.Engine):
             self.spoilt.discard(new.req_id)
             self.first_tokens[new.req_id] = new.num_computed_tokens
         if self.ranks[0].connector:
-            self.counts["loads"] += len(step.kv_connector_metadata.loads)
+            plan = step.kv_connector_metadata
+            self.counts["loads"] += len(plan.loads)
+            self.counts["saves"] += len(plan.saves) + len(plan.early_saves)
+            self.counts["early saves"] += len(plan.early_saves)
             results = self.execute(step)
         else:
             results = self.execute_alone(step)
@@ -421,6 +425,39 @@ def outdated_answers(case, address):
     engine.load_weights(0)
     engine.scheduler.set_pause_state(PauseState.UNPAUSED)
     found["stored under new weights"] = starts(names)
+    return found
+
+
+def long_answers(case, address, in_process):
+    """Returns the saves and early saves of an answer of 500 tokens, and the next turn's hit."""
+    engine = Trial(case, address, 0, in_process=in_process)
+    engine.faulty, found = False, {}
+    ends = ("at its limit", "early", "early, and its pages are reused", "early, before a sleep")
+    for number, end in enumerate(ends):
+        engine.counts.clear()
+        prompt, pool = [10 + number] * 40, engine.scheduler.kv_cache_manager.block_pool
+        others = pool.get_new_blocks(pool.get_num_free_blocks() - 9)  # The request fills the rest.
+        name = engine.send(prompt, 501 if end == "at its limit" else 590)
+        request = engine.scheduler.requests[name]
+        while request.num_output_tokens < 501:
+            engine.step()
+        engine.scheduler.finish_requests(name, RequestStatus.FINISHED_STOPPED)
+        if end == "early, before a sleep":
+            for rank in engine.ranks:
+                rank.connector.unregister_kv_caches()
+                for pages in rank.pages.values():
+                    pages[:] = 0
+        if "," in end:  # This request takes pages from the finished one, and saves nothing.
+            engine.send([100 + number] * 250, 1, {"max_offload_tokens": 0})
+            engine.step()
+        pool.free_blocks(others)
+        engine.settle()
+        saves = [engine.counts["saves"], engine.counts["early saves"]]
+        engine.reset()
+        name = engine.send([*prompt, *[7] * 570], 1, {"max_offload_tokens": 0})
+        engine.settle()
+        found[end] = [*saves, engine.first_tokens[name]]
+        engine.reset()
     return found
 
 

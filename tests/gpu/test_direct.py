@@ -99,7 +99,8 @@ def test_8000_tokens_take_at_most_100_driver_calls_and_no_copy_by_the_cpu(
 @pytest.mark.parametrize("transport", ["shm", "tcp"])
 def test_a_node_that_is_killed_during_a_load_leaves_no_wrong_page(gpu, tmp_path, transport):
     node = NodeProcess(tmp_path, dram=64 * MIB)
-    with node, kvstore.connect(node.address, SPEC, transport=transport, timeout_s=30) as store:
+    options = {"transport": transport, "timeout_s": 30, "connections": 1}
+    with node, kvstore.connect(node.address, SPEC, **options) as store:
         engine = Engine(gpu, store, 128)
         engine.compute()
         engine.save()
@@ -113,8 +114,9 @@ def test_a_node_that_is_killed_during_a_load_leaves_no_wrong_page(gpu, tmp_path,
         gpu.fake_plant(b"")
         failed = engine.finish().failed_pages
         assert engine.right_pages() == set(range(128)) - failed
-        # Over shared memory every page fails, because a dead node's pool is freed.
-        assert len(failed) == (128 if transport == "shm" else 64)
+        # Over shared memory every page fails, because a dead node's pool is freed. Over TCP, the
+        # slices that had arrived are kept, and the last one waits for a free buffer.
+        assert len(failed) == 128 if transport == "shm" else 0 < len(failed) < 128
 
         node.start()  # The client page-locks the new pool in place of the old one.
         until(lambda: store.match_prefix(engine.keys).answered)

@@ -52,7 +52,10 @@ def test_two_sound_gpus_get_a_report_without_secrets_and_the_benchmark_writes_it
     found = {each["about"]: each for each in json.loads(report)["findings"]}
     for about in ("bytes behind queued kernels", "bytes after a node's restart", "bytes by tcp"):
         assert f"| {about} | ok |" in page.read_text()
-    for about in ("load attention, all GPUs", "save latents, one GPU, no checksums"):
+    for about in (
+        *("load attention, all GPUs", "save latents, one GPU, no checksums"),
+        *("load latents, pool not pinned", "load attention, CPU's check off"),
+    ):
         assert len(found[about]["values"]) == len(found[about]["targets"]) == 2
     assert "has pinned 32 MiB" in found["pinning a node's pool"]["found"]
     assert "not measured" in found["torch beside transfers"]["found"]

@@ -308,7 +308,9 @@ def test_no_wall_clock_in_the_product():
     product = [*CPP, *PRODUCT_PYTHON]
     found = [name(path) for path in product if re.search(pattern, path.read_text())]
     # disks.cc needs the wall clock, because the ages of SSD blocks must survive a reboot.
-    assert sorted(found) == ["cpp/disk/disks.cc", "kvstore/daemon/log.py"]
+    # incidents.py needs it to tell another master how long ago a node was lost. That only informs.
+    allowed = ["cpp/disk/disks.cc", "kvstore/daemon/log.py", "kvstore/master/incidents.py"]
+    assert sorted(found) == allowed
 
 
 def test_no_name_is_two_types():

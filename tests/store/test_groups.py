@@ -11,6 +11,7 @@ from builders import MIB, opened
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from nodes import NodeProcess
+from pool import Pool
 
 import kvstore
 from kvstore import GroupSpec, KVGroup, Span
@@ -319,6 +320,23 @@ def test_a_short_prefix_of_the_readers_size_hides_no_longer_one_of_another(node)
                 writer.save(keys, dict.fromkeys(range(2), range(blocks)))
         for reader in readers:
             reader.load(keys, reader.store.match_groups(keys), 4 * B)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("own_blocks", [0, 1])
+@pytest.mark.parametrize("in_cluster", [False, True])
+def test_blocks_of_another_size_count_as_hits(tmp_path, in_cluster, own_blocks):
+    with Pool(tmp_path) as pool:
+        node = pool.node("")
+        store = pool.store("" if in_cluster else node.address, GroupSpec("sizes", groups=[FULL]))
+        keys, readers = store.keys(range(5 * B)), ranks_of(pool, store, 2)
+        for writers, blocks in ((readers, own_blocks), (ranks_of(pool, store, 4), 3)):
+            for writer in writers if blocks else ():
+                writer.save(keys, {0: range(blocks)})
+        pool.barrier()
+        readers[0].load(keys, readers[0].store.match_groups(keys), 3 * B)
+        demand = store.demand()
+    assert (demand.hit_tokens["dram"], demand.missed_tokens["not_stored"]) == (3 * B, 2 * B)
 
 
 @pytest.mark.parametrize("plain", [False, True])

@@ -1,7 +1,8 @@
 """Provides clients that run while faults are injected into a cluster, and verify all reads.
 
 Each client has a thread that calls `step` at a steady pace. Failed calls are counted, and
-correctness violations are counted under the names in NEVER.
+correctness violations are counted under the names in NEVER. `Verdicts` compares the
+cluster's health verdict with what the other clients get.
 """
 
 import itertools
@@ -17,10 +18,12 @@ from builders import block, blocks, is_block
 from nodes import until
 
 import kvstore
+from kvstore.cli.health import health_at
 from kvstore.integrations.mooncake import MooncakeDistributedStore, ReplicateConfig
 
 BLOCK_BYTES, CHAIN_BLOCKS = 16384, 16
-NEVER = ("wrong blocks", "returned blocks", "older values", "crashed clients")
+NEVER = ("wrong blocks", "returned blocks", "older values", "crashed clients", "false verdicts")
+FAILED_S = 30  # The verdict may not be healthy once a client has failed for this long.
 
 
 class Workload:
@@ -29,6 +32,8 @@ class Workload:
     def __init__(self):
         self.counts = Counter()
         self.lock = threading.Lock()  # The lock guards all members, and is held during a step.
+        # Every step since this time has failed. It is None after a step without a failure.
+        self.failing_since, self._has_failed = None, False
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
@@ -45,24 +50,58 @@ class Workload:
         while not self._stop.wait(pause_s):
             began = time.monotonic()
             with self.lock:
+                self._has_failed = False
                 try:
                     self.step()
                 except kvstore.KvstoreError as error:
-                    self.counts[f"{type(self).__name__}: {type(error).__name__}"] += 1
+                    self.fail(f"{type(self).__name__}: {type(error).__name__}")
                 except Exception:
                     traceback.print_exc()
                     self.counts["crashed clients"] += 1
                     return
+                self.failing_since = (self.failing_since or began) if self._has_failed else None
             pause_s = max(began + self.period_s - time.monotonic(), 0.002)
+
+    def fail(self, name):
+        self.counts[name] += 1
+        self._has_failed = True
 
     def read(self, store, keys, numbers):
         """Reads and verifies blocks, and returns the numbers of those that were found."""
         out = np.zeros((len(numbers), BLOCK_BYTES), np.uint8)
-        statuses = zip(numbers, store.get(keys, out), out, strict=True)
+        result = store.get(keys, out)
+        self._has_failed |= not set(result) <= {kvstore.Status.OK, kvstore.Status.MISS}
+        statuses = zip(numbers, result, out, strict=True)
         came = {number: got for number, status, got in statuses if status is kvstore.Status.OK}
         self.counts["read blocks"] += len(came)
         self.counts["wrong blocks"] += sum(not is_block(got, n) for n, got in came.items())
         return set(came)
+
+
+class Verdicts(Workload):
+    """Asks for the verdict, which must not be healthy while one of `clients` keeps failing."""
+
+    period_s = 2
+
+    def __init__(self, address, token, clients):
+        super().__init__()
+        self._address, self._token, self._clients = address, token, clients
+
+    def _failing(self):
+        since = {each.failing_since for each in self._clients if each is not self} - {None}
+        return {began for began in since if time.monotonic() - began >= FAILED_S}
+
+    def problems(self):
+        return health_at(self._address, self._token).problems
+
+    def step(self):
+        failing = self._failing()
+        try:
+            is_healthy = not self.problems()
+        except kvstore.NodeUnavailable:
+            is_healthy = False
+        if failing & self._failing():
+            self.counts["false verdicts" if is_healthy else "verdicts on failing traffic"] += 1
 
 
 def chain_of(store, chain):
@@ -89,7 +128,9 @@ class Prompts(Workload):
         chain = next(self._chains)
         keys, numbers = chain_of(self._store, chain)
         result = self._store.put(keys, blocks(numbers, BLOCK_BYTES))
-        self.counts["puts" if result.ok else "failed puts"] += 1
+        self.counts["puts"] += result.ok
+        if not result.ok:
+            self.fail("failed puts")
         self.counts["puts with one replica"] += result.ok and result.replicas < 2
         self.read(self._store, *chain_of(self._store, chain - self.READ_AFTER))
 
@@ -213,7 +254,7 @@ class Upserts(Workload):
             self._acknowledged[number] = generation
             self.counts["upserts"] += 1
         else:
-            self.counts["failed upserts"] += 1
+            self.fail("failed upserts")
         values = self._reader.get_batch(list(map(str, self._acknowledged)))
         for (number, least), got in zip(self._acknowledged.items(), values, strict=True):
             if got:

@@ -162,6 +162,11 @@ class Site(ExitStack):
             self.callback(self.nodes[-1].kill)
         until(lambda: all(daemon.is_ready() for daemon in self.daemons()), 60)
 
+    def add_node(self, number):
+        self.nodes.append(Node(self, number))
+        self.callback(self.nodes[-1].kill)
+        until(self.nodes[-1].is_ready)
+
     def daemons(self):
         return [*self.masters, *self.nodes]
 

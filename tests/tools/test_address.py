@@ -31,6 +31,7 @@ ROWS = {
     "tenants revoke": Row("bob", MASTER, True, changes=True),
     "namespaces list": Row("", MASTER, True),
     "namespaces clear": Row("--model m", MASTER, True, changes=True),
+    "namespaces unpin": Row("--model m", MASTER, True, changes=True),
     "forget": Row("127.0.0.1:1", MASTER, True, changes=True),
     "tenants token": Row("bob", MASTER, False),
     "doctor": Row("--json", None, False),

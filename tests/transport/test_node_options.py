@@ -242,7 +242,7 @@ def test_a_numa_node_gives_its_cpus(tmp_path: Path) -> None:
         ({"timeout_s": 0}, "timeout_s=0"),
         ({"timeout_s": "soon"}, "timeout_s='soon'"),
         ({"transport": "rdma"}, "auto, shm, tcp"),
-        ({"connections": 0}, "connections=0"),
+        ({"connections": -1}, "connections=-1"),
         ({"connections": True}, "connections=True"),
         ({"copy_threads": -1}, "copy_threads=-1"),
     ],

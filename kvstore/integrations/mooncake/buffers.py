@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from operator import index
 from pathlib import Path
 from typing import Any
 
@@ -91,9 +92,17 @@ class Buffers:
     def pieces(self, addresses: Sequence[int], sizes: Sequence[int]) -> list[Any]:
         """Converts equally long lists of addresses and sizes into buffers for a put or get."""
         pairs = zip(addresses, sizes, strict=True)
-        if not self._on_gpu and not self._driver.is_loaded():
+        if not self._on_gpu and (self._in_one_buffer(addresses) or not self._driver.is_loaded()):
             return list(pairs)
         return [self._piece(address, size) for address, size in pairs]
+
+    def _in_one_buffer(self, addresses: Sequence[int]) -> bool:
+        """Spares most calls the search for an absent driver, which takes longer than a put."""
+        try:
+            low, high = index(min(addresses)), index(max(addresses))
+        except (TypeError, ValueError):  # The store reports addresses that are no numbers.
+            return False
+        return any(low in each and high in each for each in self._all)
 
     def _piece(self, address: int, size: int) -> Any:
         if not self.on_gpu(number := int(address)):

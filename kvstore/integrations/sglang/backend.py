@@ -334,7 +334,8 @@ class KvstoreHiCache(HiCacheStorage):
         began = time.perf_counter()
         chain, skip = _chain(pages, prefix or (), keys)
         try:
-            result = self._store.get(chain[skip:], pages.blocks(len(keys), indices))
+            blocks = pages.blocks(len(keys), indices)
+            result = self._store.get(chain[skip:], blocks, shared_by=pages.shared_by)
             # Touch the whole prefix, so that it is not evicted before the pages that depend on it.
             if skip and result.blocks:
                 self._store.touch(chain[: skip + result.blocks])

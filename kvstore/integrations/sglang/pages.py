@@ -70,6 +70,9 @@ class Pages:
         self.tags = tags_of(config.tp_rank, config.dcp_rank)
         by_rank = [tags_of(rank, rank % config.dcp_size) for rank in range(config.tp_size)]
         self.tags_of_ranks = list(dict.fromkeys(tag for tags in by_rank for tag in tags))
+        # The ranks with equal tags load the same blocks, which should cross the network only once.
+        alike_ranks = by_rank[: config.tp_rank].count(self.tags), by_rank.count(self.tags)
+        self.shared_by = alike_ranks if alike_ranks[1] > max(1, alike_ranks[0]) else None
 
     def _meta(self, indices: Any) -> tuple[list[int], list[int]]:
         if self.split > 1:

@@ -188,7 +188,7 @@ def _before_step(scheduler_output: Any) -> None:
     for plan in internals.plans_of(scheduler_output):
         if isinstance(plan, Plan):
             for worker in _workers:
-                worker.fence(plan.fresh)
+                worker.release_pages(plan)
 
 
 @functools.cache

@@ -11,6 +11,7 @@ scheduler combines both, and all processes use the resulting namespace.
 from __future__ import annotations
 
 import functools
+import secrets
 import shlex
 import socket
 from collections import Counter
@@ -75,6 +76,7 @@ class Link:
         self.reads: bool = vllm_config.kv_transfer_config.is_kv_consumer
         self.writes: bool = vllm_config.kv_transfer_config.is_kv_producer
         self.unsafe = ""  # If hits could change this engine's answers, this field says why.
+        self.engine = secrets.token_hex(8)
         self._steps_waited = 0
         self._workers: dict[tuple[int, int], WorkerGroups] = {}
         self._setup: Setup | None = None
@@ -149,7 +151,7 @@ class Link:
         address = self._node.address if self._node else self._options.connection.address
         others = self._other_splits(spec, own)
         self.store = self._options.connect(address, spec)
-        self._setup = Setup(address, spec, first_groups, list(others.values()))
+        self._setup = Setup(address, spec, first_groups, list(others.values()), self.engine)
         self._announce(self.store, address)
         self.unsafe = max(worker.unsafe for worker in self._workers.values())
         if self.unsafe:

@@ -71,6 +71,7 @@ class Setup:
     first_groups: list[int]
     # `other_splits` lists the pipeline-parallel layouts of other engines whose KV can be loaded.
     other_splits: list[tuple[kvstore.GroupSpec, list[HeldGroup]]] = field(default_factory=list)
+    engine: str = ""  # The scheduler draws this id at random.
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +118,9 @@ class Plan(KVConnectorMetadata):
     # `prepared` lists the pages that vLLM initialises in this step, for example by zeroing them.
     # `prepared` is None if the engine has other connectors, because they could write to any page.
     prepared: list[int] | None = None
+    # These saves read pages that the step overwrites, so they must end before it begins.
+    early_saves: dict[int, Move] = field(default_factory=dict)
+    engine: str = ""  # This equals `Setup.engine`, and tells the engines of one process apart.
 
 
 @dataclass(frozen=True, slots=True)

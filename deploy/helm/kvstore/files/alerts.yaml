@@ -1,4 +1,6 @@
 # Prometheus rules for one cluster. Scrape every master and node.
+# Each cause of the masters' verdict (kvstore_health_problem) fires one alert. Some alerts first read
+# the daemon's own metric for the same fault, which also covers a node without a master.
 groups:
   - name: kvstore
     rules:
@@ -27,7 +29,10 @@ groups:
         annotations:
           summary: "The master {{ $labels.instance }} cannot reach etcd or write its state file."
       - alert: KvstoreNodeSilent
-        expr: min by (node) (kvstore_member_suspect) == 1
+        # While a master leads, only its view counts, as in kvstore stat.
+        expr: >-
+          max by (node) (label_replace(kvstore_health_problem{cause="node_silent"}, "node", "$1", "subject", "(.*)")
+          unless on (job, instance) (kvstore_master_leads == 0 and on () max(kvstore_master_leads) == 1))
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -39,23 +44,29 @@ groups:
         annotations:
           summary: "The node {{ $labels.instance }} reaches no master."
       - alert: KvstoreDiskOff
-        expr: kvstore_node_ssd_disks_off > 0
+        expr: >-
+          kvstore_node_ssd_disks_off > 0
+          or on () max by (instance) (label_replace(kvstore_health_problem{cause="disk_off"}, "instance", "$1", "subject", "(.*)"))
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "A disk of {{ $labels.instance }} has failed or is missing. The node's log names it."
       - alert: KvstoreCorruptBlocks
-        expr: increase(kvstore_node_corrupt_total[15m]) > 0
+        expr: >-
+          increase(kvstore_node_corrupt_total[5m]) > 0
+          or on () max by (instance) (label_replace(kvstore_health_problem{cause="corrupt_blocks"}, "instance", "$1", "subject", "(.*)"))
         for: 0m
         labels: {severity: warning}
         annotations:
           summary: "Memory or a disk of {{ $labels.instance }} has damaged blocks, which were dropped."
       - alert: KvstoreShortOfReplicas
-        expr: max by (node) (kvstore_member_short_blocks) > 0
+        expr: >-
+          max by (node) (label_replace(kvstore_health_problem{cause="replicas_missing"}, "node", "$1", "subject", "(.*)")
+          and on (job, instance) kvstore_master_leads == 1)
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "Blocks of {{ $labels.node }} stay under-replicated. The cluster may be full."
+          summary: "Blocks of {{ $labels.node }} stay under-replicated. Their copies may fail, or no other node may be left."
       - alert: KvstoreDisksBehind
         expr: rate(kvstore_node_ssd_passed_over_total[10m]) > 0
         for: 30m
@@ -63,7 +74,7 @@ groups:
         annotations:
           summary: "The disks of {{ $labels.instance }} are slower than its eviction."
       - alert: KvstorePinsRefused
-        expr: increase(kvstore_node_pins_refused_total[15m]) > 0
+        expr: increase(kvstore_node_pins_refused_total[5m]) > 0
         for: 0m
         labels: {severity: info}
         annotations:
@@ -75,11 +86,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses callers, for their token or their number. Its log names them."
       - alert: KvstoreNodeMissesAMaster
-        expr: kvstore_node_masters_up < scalar(count(kvstore_master_leads))
+        expr: >-
+          kvstore_node_masters_up < scalar(count(kvstore_master_leads))
+          or on () max by (instance) (label_replace(kvstore_health_problem{cause="master_behind"}, "instance", "$1", "subject", "(.*)"))
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The node {{ $labels.instance }} reaches only some of the masters."
+          summary: "Some node reaches only some of the masters. Check {{ $labels.instance }}."
       - alert: KvstoreSsdTierOff
         expr: kvstore_node_ssd_disks > 0 and kvstore_node_ssd_on == 0
         for: 5m
@@ -94,7 +107,8 @@ groups:
         annotations:
           summary: "The SSDs of {{ $labels.instance }} take more than 3 drive writes a day. --ssd-write-budget bounds that."
       - alert: KvstoreNodeSlow
-        expr: max by (node) (kvstore_member_slow) == 1
+        expr: >-
+          max by (node) (label_replace(kvstore_health_problem{cause="node_slow"}, "node", "$1", "subject", "(.*)"))
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -116,10 +130,55 @@ groups:
           summary: "Over a tenth of the prompt tokens miss because young blocks were evicted. kvstore plan says what more memory would buy."
       - alert: KvstoreNoNodes
         expr: max by (subject) (kvstore_health_problem{cause="no_nodes"}) == 1
-        for: 5m
+        for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "No node has joined the masters, so every prompt misses."
+          summary: "No node serves, so every prompt misses."
+      - alert: KvstoreTwoLeaders
+        expr: max(kvstore_health_problem{cause="two_leaders"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Several masters lead and share no state, so removed blocks can come back. Give them the same --etcd."
+      - alert: KvstorePutsFail
+        expr: count(max by (subject) (kvstore_health_problem{cause="puts_failing"}) == 1)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Puts to {{ $value }} of the nodes keep failing. kvstore stat names them, and the clients' errors may have the cause."
+      - alert: KvstoreLoadsFail
+        expr: count(max by (subject) (kvstore_health_problem{cause="loads_failing"}) == 1)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Loads from {{ $value }} of the nodes keep failing. kvstore stat names them, and the clients' errors may have the cause."
+      - alert: KvstorePutsNotKept
+        expr: max by (subject) (kvstore_health_problem{cause="puts_not_kept"}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The node {{ $labels.subject }} refuses most puts, or evicts them at once. kvstore stat says if pins fill it."
+      - alert: KvstoreSsdKeepsNothing
+        expr: max by (subject) (kvstore_health_problem{cause="ssd_not_kept"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The SSD tier of {{ $labels.subject }} takes almost none of the evicted blocks."
+      - alert: KvstoreRestartOverdue
+        expr: max by (subject) (kvstore_health_problem{cause="restart_overdue"}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The node {{ $labels.subject }} has not finished its restart. Its log says why."
+      - alert: KvstoreNodesCrash
+        # A standby that was cut off may have missed that a node announced its end.
+        expr: >-
+          max by (subject) (kvstore_health_problem{cause="node_crashed"}
+          and on (job, instance) kvstore_master_leads == 1)
+        for: 0m
+        labels: {severity: warning}
+        annotations:
+          summary: "The node {{ $labels.subject }} has crashed, and lost the blocks in its DRAM. Look for the OOM killer."
       - alert: KvstoreNodeUnreachable
         expr: count(max by (subject) (kvstore_health_problem{cause="node_unreachable"}) == 1)
         for: 2m
@@ -133,8 +192,9 @@ groups:
         annotations:
           summary: "Silent nodes have expired in the last hour, and were not replaced. kvstore stat counts them."
       - alert: KvstoreRemovalsFail
-        expr: sum(increase(kvstore_failed_removals_total[10m])) > 0
-        for: 12m
+        # Each failure is a problem for only 20 s, and a client may call less often.
+        expr: max(max_over_time(kvstore_health_problem{cause="removals_failing"}[2m])) == 1
+        for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Removals and upserts keep failing. The clients' errors have the cause."

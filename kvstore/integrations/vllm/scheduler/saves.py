@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 
 import kvstore
 from kvstore.integrations.vllm import internals
@@ -20,6 +20,10 @@ from kvstore.integrations.vllm.scheduler import hits
 from kvstore.integrations.vllm.scheduler.request_keys import KeyChains
 from kvstore.integrations.vllm.scheduler.tracked import Tracked
 
+# Each save costs messages at the master on every rank, so decoded tokens wait until there are this
+# many. A preempted request computes the waiting ones again.
+_DECODED_BATCH_TOKENS: Final = 256
+
 
 @dataclass(frozen=True, slots=True)
 class StepPages:
@@ -28,6 +32,9 @@ class StepPages:
     state: Any  # This is vLLM's `KVConnectorBlockState`.
     copied: set[int]  # vLLM copies KV into these pages.
     checkpoints: dict[int, tuple[str, int]]  # See `internals.checkpoints`.
+    # This returns the length of the prefix that ends in a page of vLLM's cache, or None. The field
+    # is None if a finished request's pages cannot be saved.
+    tokens_in: Callable[[int], int | None] | None = None
 
 
 class Saves:
@@ -36,6 +43,7 @@ class Saves:
     def __init__(self, vllm_config: Any, link: Link, rules: hits.Rules, chains: KeyChains) -> None:
         self._link, self._rules, self._chains = link, rules, chains
         self._speculates = vllm_config.speculative_config is not None
+        self._in_process = not internals.environment("VLLM_ENABLE_V1_MULTIPROCESSING")
         self._numbers = itertools.count()
         # For each save in flight, this dict collects the results that the workers have reported.
         self._in_flight: dict[int, list[bool | None]] = {}
@@ -72,13 +80,20 @@ class Saves:
         # The `+ 1` ignores the single token that vLLM recomputes after a full hit.
         start = saved.tokens = min(saved.tokens, (first + 1) // unit * unit)
         offers = step.state.boundary_state_offloads.get(tracked.name, [])
-        if tracked.limits.save_end(end) // unit * unit <= start and not offers:
+        if saved.waiting > first + 1:
+            saved.waiting = 0
+        planned = max(start, saved.waiting)
+        if tracked.limits.save_end(end) // unit * unit <= planned and not offers:
             return
         # `keyed` can be less than `end`, because a token cannot be hashed until it is sampled.
         keyed = self._chains.extend(tracked, max(end, *(tokens for _, _, tokens in offers), 0))
         keyed = self._save_end(tracked, keyed)
-        last = saved.tokens = max(start, min(end, keyed) // unit * unit)
+        last = max(start, min(end, keyed) // unit * unit)
         tables = step.state.get_block_ids(tracked.name)
+        saved.waiting = last if self._may_wait(step, tracked, tables, last) else 0
+        if saved.waiting:
+            return
+        saved.tokens = last
         spans = self._attention_spans(tracked, tables, start)
         tails: dict[int, list[kvstore.Span]] = defaultdict(list)
         for span, tokens in self._snapshots(step, tracked, tables, start, first):
@@ -98,6 +113,33 @@ class Saves:
             move = self._chains.move(tracked, tokens, self._tail_spans(tables, tokens) + states)
             # vLLM appends later tokens to the last attention page. Readers ignore those.
             yield replace(move, grows=True)
+
+    def _may_wait(
+        self, step: StepPages, tracked: Tracked, tables: Sequence[list[int]], last: int
+    ) -> bool:
+        """Returns whether the unsaved blocks up to `last` may wait for more decoded tokens.
+
+        They wait only if the request's final save is sure to find them.
+        """
+        request, start, unit = tracked.request, tracked.saved.tokens, self._rules.unit
+        if step.tokens_in is None or not self._rules.is_plain or self._speculates:
+            return False
+        if tracked.adapter is not None or tracked.handover.announces:
+            return False
+        # An in-process engine takes no step after its last request has ended. So a block waits
+        # there only if the request cannot stop early, and nowhere if it is the last that can fill.
+        params = request.sampling_params
+        if self._in_process and not (
+            params and params.ignore_eos and not params.stop and not params.stop_token_ids
+        ):
+            return False
+        most = self._save_end(tracked, request.num_prompt_tokens + request.max_tokens - 1)
+        is_decoded = start >= max(unit, request.num_prompt_tokens // unit * unit)
+        if not is_decoded or last - start >= _DECODED_BATCH_TOKENS or last + unit > most:
+            return False
+        # The final save takes pages from vLLM's cache, so vLLM must be caching this request.
+        table, group = self._link.groups[0]
+        return step.tokens_in(tables[table][start // group.block_tokens - 1]) == start
 
     def _snapshots(
         self, step: StepPages, tracked: Tracked, tables: Sequence[list[int]], start: int, first: int
@@ -191,11 +233,13 @@ class Saves:
         tables: Sequence[list[int]],
         end: int,
         tokens_in: Callable[[int], int | None],
+        reused: Collection[int],
     ) -> Iterator[Move]:
         """Yields the last save of a finished request, up to token position `end`.
 
         The request has freed its pages. `tokens_in(page)` returns the length of the prefix that
-        ends in a page, if vLLM still keeps that page in its cache.
+        ends in a page, if vLLM still keeps that page in its cache. This step gives the `reused`
+        pages to other requests, so only a save that runs before the step can have them.
         """
         if self._save_end(tracked, self._chains.extend(tracked, end)) < end:
             return
@@ -206,10 +250,14 @@ class Saves:
                 block = end // group.block_tokens - 1
                 spans += hits.spans_of(number, block, tables[table][block : block + 1])
         kept: list[kvstore.Span] = []
+        has_waited = tracked.saved.waiting > start
         for span in spans:
             size = self._link.groups[span.group][1].block_tokens
             numbered = enumerate(span.pages, span.first + 1)
-            pages = [page * (tokens_in(page) == n * size) for n, page in numbered]
+            pages = [
+                page * (has_waited if page in reused else tokens_in(page) == n * size)
+                for n, page in numbered
+            ]
             kept += hits.spans_of(span.group, span.first, pages)
         if kept:
             yield self._chains.move(tracked, end, kept)

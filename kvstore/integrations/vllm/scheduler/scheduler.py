@@ -174,10 +174,13 @@ class Scheduler:
         """Builds the step's connector metadata from vLLM's `SchedulerOutput`."""
         self._link.tend()
         plan = Plan(self._link.store is None, self._link.take_setup(), loads=self._loads.take())
+        plan.engine = self._link.engine
         plan.computes = step.total_num_scheduled_tokens > 0
         plan.idle = self._steps_alone and not plan.computes
         copied = {copy.dst_block_id for copy in step.kv_cache_block_copies or []}
-        pages = StepPages(step.kv_connector_block_state, copied, internals.checkpoints(step))
+        tokens_in = self._tokens_in if self.trust.alone and internals.keeps_answers() else None
+        state = step.kv_connector_block_state
+        pages = StepPages(state, copied, internals.checkpoints(step), tokens_in)
         prepared = [*(step.new_block_ids_to_zero or ()), *copied, *pages.checkpoints]
         plan.prepared = prepared if self.trust.alone else None
         plan.fresh = [*(page for load in plan.loads for page in load.pages()), *prepared]
@@ -218,7 +221,7 @@ class Scheduler:
         if tracked.adapter is not None:
             self._adapters.computes(tracked.adapter)
         if not tracked.runs:
-            tracked.permit = self._permit(tracked, first)
+            tracked.permit, tracked.saved.waiting = self._permit(tracked, first), 0
             tracked.ran_at, tracked.awaits_handover = tracked.request.num_preemptions, False
             self._lookups.leave(tracked)
             self._loads.report_prompt(tracked, first)
@@ -237,21 +240,23 @@ class Scheduler:
     def _save_finished(self, plan: Plan) -> None:
         ended, self._ended = self._ended, []
         fresh = set(plan.fresh if ended else ())
-
-        def tokens_in(page: int) -> int | None:
-            return None if page in fresh else internals.cached_tokens(self.block_pool, page)
-
         for tracked, tables, end in ended:
             if self._may_save(tracked):
-                moves = self._saves.of_finished(tracked, tables, end, tokens_in)
-                self._add_saves(plan, tracked, moves)
+                moves = self._saves.of_finished(tracked, tables, end, self._tokens_in, fresh)
+                self._add_saves(plan, tracked, moves, reused=fresh)
             # The workers release the adapter only in the next step, so this step's saves are safe.
             if tracked.adapter is not None:
                 self._adapters.end(tracked.adapter)
 
-    def _add_saves(self, plan: Plan, tracked: Tracked, moves: Iterable[Move]) -> None:
+    def _tokens_in(self, page: int) -> int | None:
+        return internals.cached_tokens(self.block_pool, page)
+
+    def _add_saves(
+        self, plan: Plan, tracked: Tracked, moves: Iterable[Move], reused: Collection[int] = ()
+    ) -> None:
         for move in moves:
-            plan.saves[number := self._saves.begin()] = move
+            is_early = bool(reused) and any(page in reused for page in move.pages())
+            (plan.early_saves if is_early else plan.saves)[number := self._saves.begin()] = move
             self._handovers.on_move(tracked)
             if self.events:
                 self.events.on_save(number, tracked.request, move)

@@ -60,6 +60,7 @@ class Saved:
     """How much of a request is stored or being saved, which saves.py keeps."""
 
     tokens: int = 0
+    waiting: int = 0  # Decoded blocks from `tokens` up to here wait for a larger save.
     snapshot: int = 0  # This is the last position in the prompt whose recurrent state is saved.
     last_state: int = 0  # This is the position of the most recently saved recurrent state.
 

@@ -61,7 +61,11 @@ class Worker:
         self._groups: list[HeldGroup] = []
         self._views: list[list[Any]] = []
         self._address = ""
+        self._engine = ""
         self._idle = False
+        # vLLM may have discarded the KV in its pages during a pause.
+        self._has_paused = False
+        self._last_early_save = -1
         self._queued = QueuedSteps(internals.promised_depth(vllm_config))
         self._store: kvstore.Store | None = None
         # The node's memory stays page-locked for GPU copies as long as this connection is open.
@@ -126,17 +130,32 @@ class Worker:
             self.adapters.begin_step(plan.lora)
         self._idle, self._exception_before_step = plan.idle, sys.exc_info()[1]
         self._queued.add(plan.prepared, computes=plan.computes)
+        self.release_pages(plan)
+        self._has_paused = False
+
+    def release_pages(self, plan: Plan) -> None:
+        """Ends all use of the pages that the step overwrites. A second call changes nothing."""
+        for number, move in plan.early_saves.items() if plan.engine == self._engine else ():
+            if number <= self._last_early_save:
+                continue
+            self._last_early_save = number
+            self._unreported.add(number)
+            if self._has_paused:
+                self._end_save(number, stored=None)
+            else:
+                self._finish_save(number, move, {})
         self.fence(plan.fresh)
 
     def pause(self) -> None:
         """Waits for all transfers, because vLLM may unmap or overwrite any page during a pause."""
+        self._has_paused = True
         self._queued.add(None, computes=False)
         self.fence(None)
 
     def _open(self, setup: Setup) -> None:
         spec = setup.spec.with_rank(get_tp_group().rank_in_group, setup.spec.world_size)
         first = setup.first_groups[get_pp_group().rank_in_group]
-        self._address = setup.address
+        self._address, self._engine = setup.address, setup.engine
         _show_library_log()
         self._store = self._options.connect(setup.address, spec)
         self._cache = self._store.register_groups(dict(enumerate(self._views, first)))
@@ -262,27 +281,31 @@ class Worker:
         begun, self._saving = self._saving or {}, None
         self._unreported |= saves.keys() - begun.keys()
         for number, move in saves.items():
-            assert self._cache is not None
             if move.request in self._requests_with_bad_kv and number not in begun:
                 self._end_save(number, stored=None if move.request in refused else False)
-                continue
-            try:
-                if number not in begun:
-                    blocks = self._cache.save(
-                        move.keys, move.spans, tag=number, node=move.node, growing=move.grows
-                    )
-                elif (failure := begun[number]) is not None:
-                    raise failure
-                else:
-                    blocks = self.layers.end_save(
-                        number, keep=move.request not in self._requests_with_bad_kv
-                    )
-                self._stats.add("blocks_to_save", blocks)
-            except Exception as error:  # A failed save only causes a cache miss later.
-                self._warn_start_failed("save", move, error)
-                # Some transfers may have started before the error, so wait for them.
-                self.fence(move.pages())
-                self._stats.add("saves_failed", self._end_save(number, stored=False))
+            else:
+                self._finish_save(number, move, begun)
+
+    def _finish_save(self, number: int, move: Move, begun: dict[int, Exception | None]) -> None:
+        """Starts a save, or ends one that has begun layer by layer."""
+        assert self._cache is not None
+        try:
+            if number not in begun:
+                blocks = self._cache.save(
+                    move.keys, move.spans, tag=number, node=move.node, growing=move.grows
+                )
+            elif (failure := begun[number]) is not None:
+                raise failure
+            else:
+                blocks = self.layers.end_save(
+                    number, keep=move.request not in self._requests_with_bad_kv
+                )
+            self._stats.add("blocks_to_save", blocks)
+        except Exception as error:  # A failed save only causes a cache miss later.
+            self._warn_start_failed("save", move, error)
+            # Some transfers may have started before the error, so wait for them.
+            self.fence(move.pages())
+            self._stats.add("saves_failed", self._end_save(number, stored=False))
 
     def _end_save(self, number: int, *, stored: bool | None) -> bool:
         """Adds a save's result to the next report. Returns False if it was already reported."""

@@ -1,0 +1,179 @@
+"""Tests that blocks which several ranks of a host read cross the network only once."""
+
+import os
+import re
+import threading
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+from gpu import DeviceArray, stand_in
+from nodes import until
+from pool import BLOCK_BYTES, Pool, bytes_of, keys_of, put
+from ports import free_port
+
+import kvstore
+from kvstore import GroupSpec, KVGroup, Span, Status
+
+pytestmark = [pytest.mark.slow, pytest.mark.sample(one_in=1)]
+RANKS, BLOCKS = 8, 160
+KV_BYTES = BLOCKS * BLOCK_BYTES
+
+
+class Hosts(Pool):
+    """A cluster with a node on the test's own host, and one on another host."""
+
+    def __init__(self, folder, near_mib=64):
+        super().__init__(folder)
+        self._page = f"127.0.0.1:{free_port()}"
+        self.far = self.node("far", 64, metrics=self._page)
+        os.unlink(self.far.path)  # The simulated host shares this folder.
+        self.near = self.node("", near_mib) if near_mib else None
+
+    def rank(self, **options):
+        return self.store(**{"transport": "auto", "timeout_s": 60, **options})
+
+    def sent(self):
+        """Returns the bytes that the far node has sent."""
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(f"http://{self._page}/metrics", timeout=30) as page:
+            return float(re.search(r"\nkvstore_node_bytes_out_total (.*)", page.read().decode())[1])
+
+    def slots_near(self):
+        with kvstore.connect(self.near.address, GroupSpec("probe", groups=[LATENT])) as store:
+            store.audit()
+            return store.usage().slots
+
+
+LATENT = KVGroup("latent", block_bytes=BLOCK_BYTES)
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with Hosts(tmp_path) as made:
+        put(made.store(), 1, BLOCKS, node=made.far.address)
+        yield made
+
+
+def get(store, rank, ranks=RANKS, **options):
+    out = np.zeros((BLOCKS, BLOCK_BYTES), np.uint8)
+    result = store.get(keys_of(store, 1, BLOCKS), out, shared_by=(rank, ranks), **options)
+    arrived = result.codes == Status.OK
+    assert (out[arrived] == bytes_of(1, BLOCKS)[arrived]).all()
+    assert not out[~arrived].any()
+    return result
+
+
+def test_eight_ranks_fetch_each_block_once_and_leave_no_copy(hosts):
+    stores, before = [hosts.rank() for _ in range(RANKS)], hosts.sent()
+    with ThreadPoolExecutor(RANKS) as threads:
+        assert all(result.ok for result in threads.map(get, stores, range(RANKS)))
+    hosts.barrier(*stores)
+    assert KV_BYTES <= hosts.sent() - before <= 1.2 * KV_BYTES
+    until(lambda: hosts.slots_near() == 0)
+    assert (hosts.blocks_at(hosts.near), hosts.copied("hot")) == (0, 0)
+
+
+@pytest.mark.parametrize(("heads", "target"), [(0, "host"), (0, "gpu"), (2, "host"), (8, "host")])
+def test_a_paged_cache_knows_which_ranks_share_their_kv(tmp_path, tmp_path_factory, heads, target):
+    """The KV is a latent, or has two or eight heads."""
+    group = (
+        KVGroup("full", layers=1, kv_heads=heads, head_dim=512, dtype="uint8") if heads else LATENT
+    )
+    spec, shards = GroupSpec("ranks", groups=[group], world_size=RANKS), heads or 1
+    shape = (BLOCKS, 2, 1, 16, 512) if heads else (BLOCKS, BLOCK_BYTES)
+    truth = np.random.default_rng(0).integers(1, 255, (shards, *shape), np.uint8)
+    spans = [Span(0, 0, range(BLOCKS))]
+    with Hosts(tmp_path) as hosts:
+        stores = [hosts.rank(spec=spec.with_rank(rank, RANKS)) for rank in range(RANKS)]
+        keys, caches = stores[0].keys(range(16 * BLOCKS)), []
+        for rank, store in enumerate(stores):
+            cache = store.register_groups({0: [truth[rank * shards // RANKS]]})
+            cache.save(keys, spans, tag="save", node=hosts.far.address)
+            cache.fence()
+        before = hosts.sent()
+        for store in stores:
+            pages = np.zeros(shape, np.uint8)
+            if target == "gpu":
+                pages = DeviceArray.zeros(stand_in(tmp_path_factory.getbasetemp()), shape, "u1")
+            caches.append((store.register_groups({0: [pages]}), getattr(pages, "there", pages)))
+        for cache, _ in caches:
+            cache.load(keys, spans, tag="load")
+        for rank, (cache, pages) in enumerate(caches):
+            cache.fence()
+            assert not cache.drain().failed_loads
+            assert np.array_equal(pages, truth[rank * shards // RANKS])
+        assert hosts.sent() - before <= 1.2 * truth.nbytes
+
+
+def test_a_copy_serves_no_block_that_was_removed_or_replaced(hosts):
+    first, second = hosts.rank(), hosts.rank()
+    assert get(first, 0).ok
+    keys, other = keys_of(first, 1, BLOCKS), bytes_of(2, 1)
+    assert first.remove(keys[:2]) == 2
+    assert first.put(keys[:1], other, node=hosts.far.address).ok
+    out = np.zeros((3, BLOCK_BYTES), np.uint8)
+    assert list(second.get(keys[:3], out, shared_by=(1, RANKS))) == [
+        *(Status.OK, Status.MISS, Status.OK)
+    ]
+    assert np.array_equal(out[0], other[0])
+
+
+def test_copies_for_ranks_that_never_come_are_bounded_and_expire(tmp_path):
+    with Hosts(tmp_path, near_mib=16) as hosts:
+        put(hosts.store(), 1, BLOCKS, node=hosts.far.address)
+        store = hosts.rank()
+        assert get(store, 0).ok
+        hosts.barrier(store)
+        assert hosts.slots_near() <= 64  # These are a quarter of the pool.
+        until(lambda: hosts.slots_near() == 0)
+
+
+def test_a_rank_reads_alone_if_its_host_has_no_node(tmp_path):
+    with Hosts(tmp_path, near_mib=0) as hosts:
+        put(hosts.store(), 1, BLOCKS)
+        assert get(hosts.rank(), 0).ok
+
+
+@pytest.mark.parametrize("fault", ["full", "hung", "dead"])
+def test_a_rank_reads_alone_if_its_hosts_node_fails(hosts, fault):
+    store = hosts.rank()
+    assert get(store, 0, 2).ok
+    assert get(store, 1, 2).ok
+    if fault == "full":
+        filler = hosts.store(hosts.near.address, timeout_s=1)
+        for chain in range(2, 66):
+            if filler.put(keys_of(filler, chain), bytes_of(chain)).ok:
+                filler.pin(keys_of(filler, chain))
+    elif fault == "hung":
+        hosts.near.pause()
+    else:
+        hosts.near.kill()
+    assert get(store, 0, timeout=16).ok
+
+
+def test_no_rank_gets_a_wrong_byte_if_the_far_node_dies_during_the_load(hosts):
+    stores = [hosts.rank() for _ in range(4)]
+    loaded = threading.Semaphore(0)
+
+    def load_until_it_fails(rank):
+        while get(stores[rank], rank).ok:
+            loaded.release()
+
+    with ThreadPoolExecutor(len(stores)) as threads:
+        results = [threads.submit(load_until_it_fails, rank) for rank in range(len(stores))]
+        try:
+            assert all(loaded.acquire(timeout=60) for _ in range(8))
+        finally:
+            hosts.far.kill()
+        for result in results:
+            result.result()
+    until(lambda: hosts.slots_near() == 0)
+
+
+@pytest.mark.parametrize("shared_by", [8, (8, 8), (0, 0), (-1, 2), (0, 2.0), (0, 1, 2)])
+def test_a_bad_count_of_readers_is_refused(shared_by):
+    spec = kvstore.BlockSpec("any", block_bytes=None)
+    with kvstore.open(spec, dram="4MiB") as store, pytest.raises(kvstore.InvalidArgument):
+        store.get(["a"], [bytearray(1)], shared_by=shared_by)
