@@ -13,6 +13,10 @@ endfunction()
 kvstore_benchmark(probe -O3)
 kvstore_benchmark(fleet -O2 connection/link.cc values/sha256.cc
   wire/resolver.cc wire/socket_io.cc wire/sockets.cc wire/wire.cc wire/wire_tenants.cc)
+add_library(large_host MODULE EXCLUDE_FROM_ALL native/large_host.cc)
+set_target_properties(large_host PROPERTIES PREFIX "" SUFFIX ""
+  LIBRARY_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}")
+target_compile_options(large_host PRIVATE -fvisibility=default)
 if(KVSTORE_UCX_FOLDER)
   kvstore_benchmark(ucx -O3)
   target_include_directories(ucx SYSTEM PRIVATE "${KVSTORE_UCX_FOLDER}/include")

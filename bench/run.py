@@ -36,6 +36,7 @@ from harness import Run  # noqa: E402 - after the path
 
 MODULES = {
     "compare": "compare",
+    "streams": "streams",
     "stores": "mooncake_api mooncake_upserts",
     "embedded": "limits loads",
     "wire": "wire release restart",
@@ -53,6 +54,7 @@ MODULES = {
 WORKLOADS = {name: module for module, names in MODULES.items() for name in names.split()}
 NAMESPACES = {
     "compare": "unshare -rn",
+    "streams": "unshare -rn",
     "pooling": "unshare -rm",
     "sizes": "unshare -rn",
     "network": "unshare -rnmpf --mount-proc --kill-child",

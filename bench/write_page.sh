@@ -35,8 +35,8 @@ measure_with mooncake mooncake_api
 PYTHONPATH=$packages python=$KVSTORE_ENGINES/vllm/bin/python measure_with sglang sglang_backend
 measure vllm --rounds 9
 measure vllm_misses --rounds 15
-for workload in vllm_tier mooncake_upserts loads paged layers limits wire restart paths index turn \
-  fleet kept_pool ssd_restart ssd_reads gpu_host ucx eviction_speed pooling_repair pooling_million \
+for workload in vllm_tier mooncake_upserts loads paged layers limits wire restart streams paths index \
+  turn fleet kept_pool ssd_restart ssd_reads gpu_host ucx eviction_speed pooling_repair pooling_million \
   slow_node pauses scale disaggregated; do
   measure "$workload"
 done

@@ -1,4 +1,4 @@
-"""Runs one store of the `compare` workload, with its servers and clients, in a separate process.
+"""Runs one store of `compare` or `streams`, with its servers and clients, in a separate process.
 
 Two Mooncake releases cannot be imported into one process. This program reads one Load per line of
 stdin, runs one round of it, and prints the seconds per GB.
@@ -17,11 +17,16 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
-from harness import MIB, Batch, Blocks, Memcpy, Run, Side, shape_name
+from harness import MIB, Batch, Blocks, Memcpy, Ours, Run, Side, shape_name, spec_of
 
+import kvstore
 from kvstore.replay.bench import process_cpu_s
 from kvstore.replay.processes import running_cluster, running_node
 from workloads import stores
+
+# Mooncake's default lease lasts seconds. That would block all eviction in the small pool of
+# `compare`, and end before a slow load of `streams`.
+MOONCAKE_LEASE_MS = {"mooncake": 500, "mooncake-slow": 60_000}
 
 
 class Load(NamedTuple):
@@ -102,6 +107,44 @@ class RetryingApi(stores.Api):
         return self.retried(super().get, batch)
 
 
+class Pages(Ours):
+    """Loads pages in the background, as an engine's adapter does."""
+
+    def __init__(self, store: kvstore.Store, pages: object) -> None:
+        super().__init__(store)
+        self.cache = store.register_paged([pages])
+
+    def get(self, batch: Batch) -> bool:
+        self.cache.load(batch.keys, batch.numbers, tag="load")
+        self.cache.fence()
+        return not self.cache.drain().failed_loads
+
+
+def start_node_for_pages(
+    stack: ExitStack, run: Run, pool: int, target: str, connections: int
+) -> Callable[[ExitStack, Blocks], Side]:
+    """`target` is "host" or "gpu". The GPU is the tests' fake."""
+    import gpu
+
+    from kvstore.integrations.connection import TIMEOUT_S
+
+    place, _ = stack.enter_context(running_node(run.folder, "--dram", str(pool)))
+    # A single stream needs longer than the adapters' timeout.
+    options = {"connections": connections, "timeout_s": 60 if connections else TIMEOUT_S}
+
+    def connect(own: ExitStack, blocks: Blocks) -> Side:
+        pages: object = blocks.target
+        if target == "gpu":
+            driver, start = gpu.stand_in(run.folder), blocks.target.ctypes.data
+            shift = driver.fake_adopt(start, blocks.target.nbytes) - start
+            pages = gpu.DeviceArray(driver, blocks.target, shift, driver.fake_stream())
+        spec = spec_of(blocks.source.shape[1])
+        store = kvstore.connect(place.address, spec, token=place.token, transport="tcp", **options)
+        return Pages(own.enter_context(store), pages)
+
+    return connect
+
+
 def start_servers(
     stack: ExitStack, run: Run, kind: str, pool: int
 ) -> Callable[[ExitStack, Blocks], Side]:
@@ -111,12 +154,15 @@ def start_servers(
     if kind == "redis":
         port = stores.redis_server(stack, run.folder)
         return lambda *_: stores.Redis(port)
-    if kind == "mooncake":
-        # Mooncake's default lease lasts seconds, which would block all eviction in this small pool.
-        where = stores.mooncake_servers(stack, run, pool, "--default_kv_lease_ttl=500")
+    if kind in MOONCAKE_LEASE_MS:
+        lease = f"--default_kv_lease_ttl={MOONCAKE_LEASE_MS[kind]}"
+        where = stores.mooncake_servers(stack, run, pool, lease)
         return lambda own, blocks: RetryingApi(
             *(stores.mooncake_client(own, where, each) for each in (blocks.source, blocks.target))
         )
+    if kind.startswith("pages-"):
+        _, target, connections = kind.split("-")
+        return start_node_for_pages(stack, run, pool, target, int(connections))
     servers, transport = kind.split("-")
     dram = ("--dram", str(pool))
     place, _ = stack.enter_context(
@@ -132,6 +178,7 @@ def main(kind: str, folder: str, scale: str) -> None:
     pool = run.scaled(1024 * MIB, 256 * MIB)
     with os.fdopen(os.dup(1), "w", buffering=1) as answers, ExitStack() as stack:
         os.dup2(2, 1)  # Mooncake logs to the standard output.
+        os.environ.pop("SHOWN_CPUS", None)  # Servers would start threads for CPUs that are missing.
         connect = start_servers(stack, run, kind, pool)
         for load, rounds in groupby(Load(*json.loads(line)) for line in sys.stdin):
             count = load.batch * load.clients

@@ -20,7 +20,7 @@ from kvstore.replay.bench import process_cpu_s
 from kvstore.replay.processes import running_cluster
 
 RANKS = 8
-PREFILL_STEP, TURN_INPUT, TURN_OUTPUT = 8192, 4608, 512  # tokens
+PREFILL_STEP, DECODE_STEP, TURN_INPUT, TURN_OUTPUT = 8192, 256, 4608, 512  # tokens
 SHARDED = kvstore.BlockSpec(
     "m", dtype="uint8", layers=1, kv_heads=RANKS, head_dim=2, world_size=RANKS
 )
@@ -38,7 +38,7 @@ def loopback_bytes() -> int:
 def turn(run: Run, tokens: int = 100_000, policy: str = "adaptive") -> None:
     """One chat on eight ranks, by the calls of vLLM's connector, with a master and two nodes.
 
-    A turn matches, saves 4,608 tokens at once, and then 512 block by block. Clients reach the nodes
+    A turn matches, saves 4,608 tokens at once, and then 512 in two batches. Clients reach the nodes
     by unix sockets, so all traffic on loopback is the master's.
     """
     own_loopback()
@@ -71,7 +71,7 @@ def turn(run: Run, tokens: int = 100_000, policy: str = "adaptive") -> None:
         def next_turn() -> None:
             assert match()
             save(TURN_INPUT, PREFILL_STEP)
-            save(TURN_OUTPUT, size)
+            save(TURN_OUTPUT, DECODE_STEP)
 
         def measure(name: str, work: Callable[[], object]) -> None:
             def meters() -> np.ndarray:
