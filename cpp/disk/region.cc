@@ -1,7 +1,6 @@
 #include "disk/region.h"
 
 #include <algorithm>
-#include <cstring>
 #include <utility>
 
 #include "disk/disk_heap.h"
@@ -44,7 +43,7 @@ void DiskRegion::drop_unused_tails() {
   for (DiskPlace& place : places) {
     if (!place.live()) continue;
     const size_t before = std::exchange(place.tail, static_cast<uint32_t>(used.size()));
-    used.append(tails, before, place.num_parts * sizeof(uint32_t) + place.text_bytes);
+    used.append(tails, before, place.text_bytes);
   }
   free_with_pages(&tails);
   tails.swap(used);
@@ -71,8 +70,6 @@ std::optional<uint32_t> DiskRegion::reserve(uint64_t bytes) {
 
 void DiskRegion::add(uint32_t position, const BlockRecord& record) {
   const auto tail = static_cast<uint32_t>(tails.size());
-  tails.append(reinterpret_cast<const char*>(record.parts.data()),
-               record.parts.size() * sizeof(uint32_t));
   tails.append(record.text);
   places[position] = {.key = record.key,
                       .space = record.space,
@@ -83,38 +80,35 @@ void DiskRegion::add(uint32_t position, const BlockRecord& record) {
                       .length = static_cast<uint32_t>(record.length),
                       .offset = places[position].offset,
                       .tail = tail,
-                      .num_parts = static_cast<uint32_t>(record.parts.size()),
                       .text_bytes = static_cast<uint32_t>(record.text.size()),
+                      .checksums = record.checksums,
                       .replicas = record.replicas,
                       .kept = record.kept,
                       .fate = DiskPlace::Fate::kRetained};
   ++live;
 }
 
-BlockRecord DiskRegion::record(const DiskPlace& place, bool with_parts) const {
-  const size_t parts_bytes = place.num_parts * sizeof(uint32_t);
-  std::vector<uint32_t> parts(with_parts ? place.num_parts : 0);
-  if (!parts.empty()) memcpy(parts.data(), tails.data() + place.tail, parts_bytes);
+BlockRecord DiskRegion::record(const DiskPlace& place) const {
   return {.key = place.key,
           .space = place.space,
           .version = place.version,
           .length = place.length,
           .part_bytes = place.part_bytes,
-          .parts = std::move(parts),
-          .text = tails.substr(place.tail + parts_bytes, place.text_bytes),
+          .checksums = place.checksums,
+          .text = tails.substr(place.tail, place.text_bytes),
           .used = place.used,
           .replicas = place.replicas,
           .kept = place.kept};
 }
 
-RegionTable DiskRegion::table(bool with_parts) const {
+RegionTable DiskRegion::table() const {
   RegionTable table;
   table.generation = written_generation;
   if (live == 0) return table;
   for (uint32_t position = 0; position < places.size(); ++position) {
     const DiskPlace& place = places[position];
     if (place.live() && !loses(place) && is_written(place))
-      table.lines.push_back({position, place.offset, record(place, with_parts)});
+      table.lines.push_back({position, place.offset, record(place)});
   }
   return table;
 }

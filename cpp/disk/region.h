@@ -14,8 +14,8 @@
 
 namespace kvstore {
 
-// DiskPlace is the in-memory record of a block on disk. Its variable-length data (checksums and
-// string key) is stored separately, in DiskRegion::tails.
+// DiskPlace is the in-memory record of a block on disk. Its string key is stored separately, in
+// DiskRegion::tails.
 struct DiskPlace {
   // This enum tracks a block's progress towards eviction. In every state except kGone, the block
   // can still be read, and an access cancels the eviction.
@@ -35,7 +35,8 @@ struct DiskPlace {
   uint64_t generation = 0;
   uint64_t part_bytes = 0;
   uint32_t version = 0, length = 0, offset = 0;
-  uint32_t tail = 0, num_parts = 0, text_bytes = 0;
+  uint32_t tail = 0, text_bytes = 0;
+  ChecksumSummary checksums{};
   // `heap_index` is the block's index in its LRU heap (reuse_order.h). The index is valid only
   // while `fate` is kRetained.
   uint32_t heap_index = 0;
@@ -63,9 +64,6 @@ struct DiskRegion {
   };
   using Gaps = std::set<Range>;  // Gaps are sorted by size, smallest first.
 
-  static size_t tail_bytes(const BlockRecord& record) {
-    return record.parts.size() * sizeof(uint32_t) + record.text.size();
-  }
   // Returns how many bytes of the gaps can be filled with whole blocks of `block_bytes`.
   static uint64_t usable_bytes(const Gaps& gaps, uint64_t block_bytes);
 
@@ -85,8 +83,8 @@ struct DiskRegion {
     return place.fate == DiskPlace::Fate::kLeaving ||
            (state == State::kLost && place.live() && is_buffered(place));
   }
-  BlockRecord record(const DiskPlace& place, bool with_parts) const;
-  RegionTable table(bool with_parts) const;  // Lists the blocks that a restart should restore.
+  BlockRecord record(const DiskPlace& place) const;
+  RegionTable table() const;  // Lists the blocks that a restart should restore.
 
   State state = State::kReady;
   uint64_t generation = 0;  // `generation` increases each time the region is reused for new blocks.
@@ -95,7 +93,7 @@ struct DiskRegion {
   uint64_t damaged_in = 0;  // A block last failed its checksum in this spell of damage.
   uint32_t live = 0;        // `live` counts the region's readable blocks.
   std::vector<DiskPlace> places;
-  // `tails` holds the checksums and string keys of all blocks in the region. A separate allocation
+  // `tails` holds the string keys of all blocks in the region. A separate allocation
   // per block would be much slower, because malloc would grow the heap in 4 KiB steps.
   std::string tails;
   // A region can be protected from eviction for a while. The protection ends when

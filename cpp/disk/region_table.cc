@@ -12,6 +12,45 @@ namespace {
 
 constexpr uint32_t kTableFormat = 1;
 
+// A line has a namespace version and a list of 32-bit words. In a plain line, the words are the
+// checksums of the block's parts. In an extended line, the version is kExtendedLine and the words are a
+// LineExtension. No namespace has that version, so releases before 0.6 delete such a line as if its block
+// had been cleared. A line that they merely ignored could bring back what is removed under them.
+constexpr uint32_t kExtendedLine = 0;
+struct LineExtension {
+  uint32_t version = 0;
+  ChecksumSummary checksums;
+};
+
+bool is_plain_line(const RegionTable::Line& line) {
+  return line.record.length <= line.record.part_bytes;
+}
+
+void append_words(std::string* bytes, const auto&... values) {
+  append_value(bytes, static_cast<uint32_t>((sizeof values + ...) / sizeof(uint32_t)));
+  (append_value(bytes, values), ...);
+}
+
+void append_line_words(std::string* bytes, const RegionTable::Line& line) {
+  if (is_plain_line(line)) return append_words(bytes, line.record.checksums.whole);
+  const LineExtension extension{line.record.version, line.record.checksums};
+  append_words(bytes, extension);
+}
+
+bool read_line_words(std::span<const uint32_t> words, RegionTable::Line* line) {
+  BlockRecord& record = line->record;
+  if (record.version != kExtendedLine) {
+    record.checksums = summarize(words, record.part_bytes, record.length);
+    return true;
+  }
+  RecordReader reader({reinterpret_cast<const char*>(words.data()), words.size_bytes()});
+  LineExtension extension;
+  if (!reader.read(&extension)) return false;
+  record.version = extension.version;
+  record.checksums = extension.checksums;
+  return reader.done();
+}
+
 }  // namespace
 
 std::string RegionTable::encode() const {
@@ -27,10 +66,10 @@ std::string RegionTable::encode() const {
     append_value(&blocks, line.offset);
     append_value(&blocks, record.key);
     append_value(&blocks, space->second);
-    append_value(&blocks, record.version);
+    append_value(&blocks, is_plain_line(line) ? record.version : kExtendedLine);
     append_value(&blocks, record.length);
     append_value(&blocks, record.part_bytes);
-    append_list(&blocks, record.parts);
+    append_line_words(&blocks, line);
     append_list(&blocks, record.text);
   }
   std::string bytes;
@@ -60,6 +99,7 @@ bool RegionTable::decode(std::string_view bytes) {
     if (!reader.read_list(&spaces.emplace_back())) return false;
   }
   lines.reserve(std::min<size_t>(num_lines, length / kKeyBytes));
+  std::vector<uint32_t> words;
   for (uint32_t i = 0; i < num_lines; ++i) {
     Line& line = lines.emplace_back();
     BlockRecord& record = line.record;
@@ -67,7 +107,8 @@ bool RegionTable::decode(std::string_view bytes) {
     if (!reader.read(&line.position) || !reader.read(&line.offset) || !reader.read(&record.key) ||
         !reader.read(&space) || space >= num_spaces || !reader.read(&record.version) ||
         !reader.read(&record.length) || !reader.read(&record.part_bytes) ||
-        !reader.read_list(&record.parts) || !reader.read_list(&record.text))
+        !reader.read_list(&words) || !read_line_words(words, &line) ||
+        !reader.read_list(&record.text))
       return false;
     record.space = &spaces[space];
   }

@@ -373,13 +373,11 @@ bool Regions::holds(DiskRef ref, const BlockKey& key, const std::string* space,
          found->version == version;
 }
 
-std::optional<DiskFound> Regions::find(DiskRef ref, const std::string* space,
-                                       bool with_parts) const {
+std::optional<DiskFound> Regions::find(DiskRef ref, const std::string* space) const {
   const std::lock_guard lock(mutex_);
   const Place* const found = place(ref);
   if (found == nullptr || (space != nullptr && found->space != space)) return std::nullopt;
-  return DiskFound{ref, found->offset, regions_[ref.region].record(*found, with_parts),
-                   found->eviction_class};
+  return DiskFound{ref, found->offset, regions_[ref.region].record(*found), found->eviction_class};
 }
 
 RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas) {

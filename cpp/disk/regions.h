@@ -167,10 +167,8 @@ class Regions {
   void leave_out(bool keep_lock);
   bool void_blocks();  // Invalidates the file header, so that the next start empties the disk.
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
-  // Returns a block's metadata. If `space` is not null, the block must be in that namespace. Pass
-  // `with_parts` = false to skip copying the checksums.
-  std::optional<DiskFound> find(DiskRef ref, const std::string* space,
-                                bool with_parts = true) const;
+  // Returns a block's metadata. If `space` is not null, the block must be in that namespace.
+  std::optional<DiskFound> find(DiskRef ref, const std::string* space) const;
   // Updates the block's last-access time and replication factor, and returns the old values.
   // Neither value ever decreases.
   RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas);

@@ -51,7 +51,7 @@ void remap_to_new_regions(uint64_t begin, RegionTable table, uint64_t to_bytes,
 
 // Writes the list of a disk region's blocks to the journal.
 void Regions::note_region(uint32_t number) {
-  const RegionTable table = regions_[number].table(true);
+  const RegionTable table = regions_[number].table();
   regions_[number].has_spared = false;
   if (table.lines.empty()) return delete_region_entries(number);
   note_change(journal_key('r', number), table.encode(), false);
@@ -74,7 +74,7 @@ void Regions::journal_changed_metadata() {
     // that comes before the write.
     if (region.packed_for != 0 && (region.state == State::kWriting || !sealed_)) continue;
     if (region.has_spared) note_region(number);
-    if (region.live > 0 && region.metadata_changed) journal_metadata(number, region.table(false));
+    if (region.live > 0 && region.metadata_changed) journal_metadata(number, region.table());
   }
 }
 
@@ -292,7 +292,7 @@ void Regions::restore_region(uint32_t number, const RegionTable& table) {
   uint64_t bytes = 0, smallest = file_->region_bytes();
   for (const RegionTable::Line& line : table.lines) {
     num_places = std::max<size_t>(num_places, line.position + 1);
-    tail_bytes += Region::tail_bytes(line.record);
+    tail_bytes += line.record.text.size();
     bytes += line.record.length;
     smallest = std::min(smallest, std::max(kDiskAlign, disk_aligned(line.record.length)));
   }

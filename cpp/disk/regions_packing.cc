@@ -30,7 +30,7 @@ bool Disks::pack(const Regions::Leaving& leaving, Nanos deadline) {
   size_t num_done = 0;
   const auto take = [&](size_t i, TierReader::Result, std::span<const uint8_t> read) {
     std::ranges::copy(read, memory->bytes().data() + packed[i].offset);
-    if (!read.empty() || !disk.find(blocks[i].ref, nullptr, false)) ++num_done;
+    if (!read.empty() || !disk.find(blocks[i].ref, nullptr)) ++num_done;
   };
   read(blocks, {deadline, take});
   if (num_done < blocks.size()) {
@@ -48,9 +48,8 @@ std::vector<DiskFound> Regions::blocks_to_pack(uint32_t number) const {
   if (region.packed_for == 0 || region.state != State::kLeaving) return blocks;
   for (uint32_t position = 0; position < region.places.size(); ++position) {
     if (const Place& place = region.places[position]; place.live())
-      blocks.push_back({{place.generation, number, position, number_},
-                        place.offset,
-                        region.record(place, false)});
+      blocks.push_back(
+          {{place.generation, number, position, number_}, place.offset, region.record(place)});
   }
   std::ranges::sort(blocks, {}, &DiskFound::offset);
   return blocks;

@@ -3,7 +3,7 @@
 #include <thread>
 
 #include "disk/disk_queue.h"
-#include "values/crc32c.h"
+#include "node/part_checksums.h"
 
 namespace kvstore {
 namespace {
@@ -11,25 +11,19 @@ namespace {
 constexpr std::chrono::milliseconds kRoomPause{1};
 constexpr std::chrono::milliseconds kClaimPause{20};
 
-// Copies `bytes` into a DRAM slot, and returns whether the block's checksum matches. Pass an empty
-// span if the data is already in the slot.
-bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& record,
-               std::span<const uint8_t> bytes) {
-  if (record.parts.size() != (record.length + record.part_bytes - 1) / record.part_bytes)
-    return false;
-  // One CRC over the whole block takes a sixth less CPU time than one CRC per 4 KiB part.
-  uint32_t checksum = 0;
+// Copies `bytes` into a DRAM slot, and returns the checksums of the block's parts if the block is
+// intact. Pass an empty span if the data is already in the slot.
+std::optional<Checksums> fill_slot(uint8_t* segment, const Pool::Taken& slot,
+                                   const BlockRecord& record, std::span<const uint8_t> bytes) {
+  PartChecksums parts(record);
   const auto fill = [&](uint64_t, std::span<uint8_t> piece, bool) {
-    if (bytes.empty()) {
-      checksum = crc32c(checksum, piece.data(), piece.size());
-    } else {
-      checksum = copy_crc32c(checksum, piece.data(), bytes.data(), piece.size());
-      bytes = bytes.subspan(piece.size());
-    }
+    if (bytes.empty()) return parts.add(piece);
+    parts.add(bytes.first(piece.size()), piece.data());
+    bytes = bytes.subspan(piece.size());
   };
   for_each_piece(segment, slot.extents, 0, record.length, record.length, fill);
   fence_copies();
-  return checksum == crc32c_of_parts(record.parts, record.part_bytes, record.length);
+  return std::move(parts).verified();
 }
 
 }  // namespace
@@ -176,18 +170,42 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
 bool Promoter::verify_and_commit(Promotion& one, TierReader::Result result,
                                  std::span<const uint8_t> bytes) {
   if (result == TierReader::Result::kMissed) return false;
-  Tier& tier = *blocks_.tier_index.tier();
-  const bool was_read = result != TierReader::Result::kLost;
-  if (!was_read || !fill_slot(segment_.data(), one.slot, one.block.record, bytes)) {
-    if (!blocks_.tier_index.lose(one.block, false)) return false;
-    blocks_.table.counters().corrupt.fetch_add(1, std::memory_order_relaxed);
-    if (was_read) tier.note_checksum(one.block.ref, false);
+  std::optional<Checksums> parts;
+  try {
+    if (result != TierReader::Result::kLost)
+      parts = fill_slot(segment_.data(), one.slot, one.block.record, bytes);
+  } catch (const std::bad_alloc&) {
+    return false;  // The block is a miss this time, and stays on the SSD.
+  }
+  if (!parts) {
+    drop_damaged(one.block, result);
     return false;
   }
-  tier.note_checksum(one.block.ref, true);
-  const bool committed = commit(one);
+  blocks_.tier_index.tier()->note_checksum(one.block.ref, true);
+  const bool committed = commit(one, std::move(*parts));
   one.slot.slot = kNoSlot;
   return committed;
+}
+
+void Promoter::read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take) {
+  Tier& tier = *blocks_.tier_index.tier();
+  const auto verify = [&](size_t i, TierReader::Result result, std::span<const uint8_t> bytes) {
+    if (result != TierReader::Result::kBuffered) return;
+    PartChecksums computed(blocks[i].record);
+    computed.add(bytes);
+    auto parts = std::move(computed).verified();
+    if (!parts) return drop_damaged(blocks[i], result);
+    tier.note_checksum(blocks[i].ref, true);
+    take(i, bytes, std::move(*parts));
+  };
+  tier.read(blocks, {deadline, verify});
+}
+
+void Promoter::drop_damaged(const TierBlock& block, TierReader::Result result) {
+  if (!blocks_.tier_index.lose(block, false)) return;
+  blocks_.table.counters().corrupt.fetch_add(1, std::memory_order_relaxed);
+  if (result != TierReader::Result::kLost)
+    blocks_.tier_index.tier()->note_checksum(block.ref, false);
 }
 
 // Allocates the DRAM slot into which a block will be loaded. If DRAM is full, it may wait for the
@@ -218,13 +236,13 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
 }
 
 // Returns whether the block is now in DRAM. If not, its slot has been freed.
-bool Promoter::commit(const Promotion& one) {
+bool Promoter::commit(const Promotion& one, Checksums parts) {
   const BlockRecord& record = one.block.record;
   try {
     if (const auto part_size = blocks_.namespaces.part_size(record.part_bytes)) {
       const Status status = blocks_.table.commit(
           {record.key, &one.name.space, record.version, one.slot.slot, record.length, one.stamp,
-           Checksums(record.parts), record.text, *part_size, one.block.ref, record.replicas},
+           std::move(parts), record.text, *part_size, one.block.ref, record.replicas},
           Origin::kPromotion);
       return status == Status::kOk || status == Status::kExists;
     }

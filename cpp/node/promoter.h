@@ -43,6 +43,9 @@ class Promoter {
   // true), it stops at the first missing block.
   Leases promote(KeySpan keys, const Namespace& space, bool run, const CallLimits& limits,
                  const OnRead& on_read = {});
+  // Reads blocks from the SSD without promoting them, and passes those that arrive intact to `take`.
+  using Take = std::function<void(size_t block, std::span<const uint8_t> bytes, Checksums parts)>;
+  void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take);
 
  private:
   struct Promotion;
@@ -52,7 +55,8 @@ class Promoter {
   bool take_slot(Promotion* promotion, Nanos began, const CallLimits& limits, Leases* leases);
   bool verify_and_commit(Promotion& promotion, TierReader::Result result,
                          std::span<const uint8_t> bytes);
-  bool commit(const Promotion& promotion);
+  bool commit(const Promotion& promotion, Checksums parts);
+  void drop_damaged(const TierBlock& block, TierReader::Result result);
   bool claim(const BlockName& name);
   void unclaim(Promotion& promotion);
   void await_claim(const BlockName& name, const CallLimits& limits);

@@ -62,7 +62,7 @@ void Replicas::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent
   const LockedStripe stripe = stripes_.lock(hash);
   const auto describe = [&](const BlockRecord& record, const Namespace& space, bool kept) {
     wire::CopiedBlock about{key,           space.digest,      record.version,
-                            record.length, record.part_bytes, Checksums(record.parts),
+                            record.length, record.part_bytes, Checksums(),
                             record.text};
     about.age = kept ? 0 : clock_.age_of(record.used, now);
     about.depth = static_cast<uint16_t>(record.used == 0 ? 0 : ~record.used);
@@ -79,8 +79,10 @@ void Replicas::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent
     const Entry& entry = stripe->entry(id);
     const Namespace& space = namespaces_.at(entry.name_space());
     if (entry.key != key || entry.version != space.version.load()) return false;
+    Checksums parts(entry.parts());
     lent->push_back({describe(table_.record(stripe, id, space), space, entry.has(Entry::kKept)),
                      stripe->ref(id), table_.found(stripe, id).extents, std::nullopt, &space});
+    lent->back().about.parts = std::move(parts);
     table_.lease(stripe, id);
     num_lent_.fetch_add(1);
     return false;  // Keep searching, because another namespace may have the same key.

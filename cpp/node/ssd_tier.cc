@@ -82,17 +82,7 @@ Tier::Held SsdTier::holds(TierRef ref, const BlockKey& key, const Namespace& spa
 }
 
 std::optional<TierBlock> SsdTier::find(TierRef ref, const Namespace* only) const {
-  return block_at(ref, only, true);
-}
-
-std::optional<TierBlock> SsdTier::outline(TierRef ref, const Namespace* only) const {
-  return block_at(ref, only, false);
-}
-
-std::optional<TierBlock> SsdTier::block_at(TierRef ref, const Namespace* only,
-                                           bool with_parts) const {
-  auto found =
-      disk_of(ref).find(to_disk(ref), only == nullptr ? nullptr : &only->digest, with_parts);
+  auto found = disk_of(ref).find(to_disk(ref), only == nullptr ? nullptr : &only->digest);
   if (!found) return std::nullopt;
   return TierBlock{ref, found->offset, std::move(found->record), disk_of(ref).on(),
                    found->eviction_class};
@@ -209,7 +199,7 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
 
 void SsdTier::evict(TierIndex& index, const Regions::Leaving& leaving) {
   for (const DiskRef ref : leaving.blocks) {
-    if (const auto block = outline(to_tier(ref), nullptr)) index.lose(*block, true);
+    if (const auto block = find(to_tier(ref), nullptr)) index.lose(*block, true);
   }
   if (!disks_->pack(leaving, monotonic_now() + kPackTimeout))
     disks_->disk(leaving.disk).make_ready(leaving.region);

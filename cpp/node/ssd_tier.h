@@ -41,7 +41,6 @@ class SsdTier final : public Tier {
   void abort(TierRef ref) override;
   Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const override;
   std::optional<TierBlock> find(TierRef ref, const Namespace* only) const override;
-  std::optional<TierBlock> outline(TierRef ref, const Namespace* only) const override;
   RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas) override;
   void follow(const PlanTerms& terms) override { disks_->follow(terms); }
   void classify(TierRef ref, EvictionClass eviction_class) override;
@@ -73,7 +72,6 @@ class SsdTier final : public Tier {
 
  private:
   Regions& disk_of(TierRef ref) const;
-  std::optional<TierBlock> block_at(TierRef ref, const Namespace* only, bool with_parts) const;
   void evict(TierIndex& index, const Regions::Leaving& leaving);
   void restore_pins();
   void stop_thread();

@@ -84,7 +84,9 @@ Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Comm
   // the SSD has its key. A client may have stored different data there, so compare the checksums.
   if ((origin == Origin::kRestart || block.pins) && in_tier) {
     const auto copy = tier_index_.tier()->find(*in_tier);
-    if (copy && std::ranges::equal(copy->record.parts, block.parts)) block.from = in_tier;
+    const uint64_t part_bytes = namespaces_.part_bytes(block.part_size);
+    if (copy && copy->record.checksums == summarize(block.parts, part_bytes, block.length))
+      block.from = in_tier;
   }
   if (in_tier != block.from) return in_tier && !block.from ? Status::kExists : Status::kMiss;
   // An offline disk may hold an older block with this key. Erase that copy now, so that it does not
@@ -293,14 +295,12 @@ Found BlockTable::found(const LockedStripe& stripe, uint32_t id) const {
 BlockRecord BlockTable::record(const LockedStripe& stripe, uint32_t id,
                                const Namespace& space) const {
   const Entry& entry = stripe->entry(id);
-  return {entry.key,
-          &space.digest,
-          entry.version,
-          stripe->header(id).length,
-          namespaces_.part_bytes(entry.part_size()),
-          std::vector(entry.parts().begin(), entry.parts().end()),
-          stripe->text(id),
-          order_.stamp_of(stripe, id),
+  const uint64_t length = stripe->header(id).length;
+  const uint64_t part_bytes = namespaces_.part_bytes(entry.part_size());
+  return {entry.key,           &space.digest,
+          entry.version,       length,
+          part_bytes,          summarize(entry.parts(), part_bytes, length),
+          stripe->text(id),    order_.stamp_of(stripe, id),
           stripe->replicas[id]};
 }
 
@@ -386,7 +386,7 @@ std::optional<BlockTable::Value> BlockTable::value_of(const LockedStripe& stripe
   const auto ref = tier_index_.find(stripe, name, Tier::Held::kOffline);
   const auto demoted = ref ? tier_index_.tier()->find(*ref) : std::nullopt;
   if (!demoted) return std::nullopt;
-  return Value{content_id_of(demoted->record.parts), demoted->record.used};
+  return Value{demoted->record.checksums.content_id, demoted->record.used};
 }
 
 BlockTable::Replaced BlockTable::drop_older_value(const wire::NamedPut& put, const Namespace& space,

@@ -52,7 +52,7 @@ void TierIndex::scan(uint32_t number, const Namespace* only, const Visit& visit)
       for (auto at = refs.begin(bucket); at != refs.end(bucket); ++at) some.push_back(at->second);
     }
     for (const TierRef ref : some) {
-      if (const auto block = tier_->outline(ref, only)) visit(stripe, *block);
+      if (const auto block = tier_->find(ref, only)) visit(stripe, *block);
     }
   }
 }

@@ -29,8 +29,7 @@ class TierIndex {
   // Finds a block that is only on the SSD. Marks it as recently used, so that it is not evicted
   // before the caller reads it.
   std::optional<TierBlock> use_demoted(const BlockName& name, Stamp stamp);
-  // A Visit callback receives a block's metadata, possibly without checksums. The callback is
-  // allowed to erase that block.
+  // A Visit callback receives a block's metadata. The callback is allowed to erase that block.
   using Visit = std::function<void(const LockedStripe&, const TierBlock&)>;
   // Calls `visit` for each SSD block in one stripe (1/64 of the index). This includes blocks that
   // are also in DRAM, and blocks on offline disks. The scan releases its lock periodically.

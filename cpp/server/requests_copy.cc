@@ -33,10 +33,11 @@ struct Lending {
       }
     }
     if (wanted.empty()) return;
-    const auto take = [&](size_t i, TierReader::Result, std::span<const uint8_t> bytes) {
+    const auto take = [&](size_t i, std::span<const uint8_t> bytes, Checksums parts) {
+      blocks[whose[i]].about.parts = std::move(parts);
       from_ssd[whose[i]].assign(bytes.begin(), bytes.end());
     };
-    store->node().tier()->read(wanted, {deadline, take});
+    store->node().promoter().read(wanted, deadline, take);
   }
 
   const std::shared_ptr<LocalTransport> store;

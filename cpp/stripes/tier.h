@@ -85,10 +85,6 @@ class Tier {
   // from an older version of the namespace does not count.
   virtual Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const = 0;
   virtual std::optional<TierBlock> find(TierRef ref, const Namespace* only = nullptr) const = 0;
-  // Returns a block's metadata like find(), for callers that do not need the block's checksums.
-  virtual std::optional<TierBlock> outline(TierRef ref, const Namespace* only) const {
-    return find(ref, only);
-  }
   // Updates the block's last-access time and target replica count, but never lowers either. Returns
   // the old values.
   virtual RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas) = 0;

@@ -27,6 +27,17 @@ inline uint32_t content_id_of(std::span<const uint32_t> parts) {
   return crc32c(0, parts.data(), parts.size_bytes());
 }
 
+// A ChecksumSummary stands in for a block's checksums, however many it has.
+struct ChecksumSummary {
+  uint32_t whole = 0;  // This is the CRC32C of all of the block's bytes.
+  uint32_t content_id = 0;
+  bool operator==(const ChecksumSummary&) const = default;
+};
+inline ChecksumSummary summarize(std::span<const uint32_t> parts, uint64_t part_bytes,
+                                 uint64_t bytes) {
+  return {crc32c_of_parts(parts, part_bytes, bytes), content_id_of(parts)};
+}
+
 // Copies the bytes and extends `crc` over them in one pass, at any alignment. Depending on
 // copy_loop(), large copies use non-temporal stores.
 // REQUIRES: the ranges do not overlap, and this thread calls fence_copies() before anyone else uses

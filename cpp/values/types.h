@@ -9,6 +9,7 @@
 #include <string>
 #include <vector>
 
+#include "values/crc32c.h"
 #include "values/small_vector.h"
 
 namespace kvstore {
@@ -132,7 +133,7 @@ struct BlockRecord {
   uint32_t version = 0;
   uint64_t length = 0;
   uint64_t part_bytes = 0;
-  std::vector<uint32_t> parts;  // `parts` holds one CRC32C for every `part_bytes` of the block.
+  ChecksumSummary checksums;
   std::string text;  // `text` is the original text of a string key, and is empty for other keys.
   Stamp used = 0;
   uint8_t replicas = 1;  // `replicas` is the number of copies that the cluster should hold.
