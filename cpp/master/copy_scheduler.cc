@@ -22,10 +22,8 @@ constexpr size_t kRecheckKeys = 16384, kRecheckStepKeys = 256;
 constexpr int kUsualReplicasMax = 3;
 // A drain fails after this many failed copies of the same block.
 constexpr uint8_t kDrainFailuresMax = 6;
-// A repair resumes when a node's free space has grown by 1/64 of its pool, and has stayed free for a
-// while. In a full cluster, new puts soon take what removals free, and copies would displace blocks.
+// A repair resumes when a node's free space has grown by 1/64 of its pool.
 constexpr uint64_t kNewRoomDivisor = 64;
-constexpr Nanos kNewRoomLasts = 5'000 * kMillisecond;
 
 Nanos next_backoff(Nanos backoff) {
   return std::clamp(2 * backoff, timing.master.rescan_min, timing.master.rescan_max);
@@ -138,7 +136,7 @@ void CopyScheduler::note_room(Member& member, Nanos now) {
   least = std::min(least, free_bytes);
   if (free_bytes - least <= member.node.capacity_bytes / kNewRoomDivisor)
     member.copies.without_new_room_at = now;
-  if (now - member.copies.without_new_room_at < kNewRoomLasts) return;
+  if (now - member.copies.without_new_room_at < timing.master.new_room) return;
   least = free_bytes;
   for (const auto& [number, other] : members_.table())
     other->copies.needs_rescan |= other.get() != &member && other->copies.num_under_replicated > 0;

@@ -65,7 +65,8 @@ struct MemberCopies {
   uint64_t hot_room_bytes = 0;
   // This is the least free space that the node has reported since it last gained room.
   uint64_t least_free_bytes = UINT64_MAX;
-  Nanos without_new_room_at = 0;  // The node's free space was last near that minimum then.
+  // This is the last time at which the node had hardly more free space than least_free_bytes.
+  Nanos without_new_room_at = 0;
   // A Backoff spaces out the scans that a recurring fault asks for.
   struct Backoff {
     Nanos next_at = 0, delay = 0;

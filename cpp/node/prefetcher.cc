@@ -1,5 +1,7 @@
 #include "node/prefetcher.h"
 
+#include "values/timing.h"
+
 namespace kvstore {
 namespace {
 
@@ -32,7 +34,7 @@ void Prefetcher::add(KeySpan keys, const Namespace& space) {
     const auto block = blocks_.tier_index.use_demoted(name, make_stamp(number, i));
     if (!block || block->record.length > unread_bytes_max_) return true;
     if (batches.empty() || batches.back().bytes + block->record.length > batch_bytes_max_)
-      batches.push_back({.space = &space, .expires = now + kPrefetchTtl});
+      batches.push_back({.space = &space, .since = now});
     batches.back().keys.push_back(name.key);
     batches.back().bytes += block->record.length;
     return true;
@@ -42,8 +44,11 @@ void Prefetcher::add(KeySpan keys, const Namespace& space) {
   const std::lock_guard lock(mutex_);
   if (stopping_.load() || num_waiting_keys_ > kPrefetchKeysMax) return;
   if (!thread_.joinable()) thread_ = std::thread([this] { run(); });
-  for (Batch& batch : batches)
+  ++last_request_;
+  for (Batch& batch : batches) {
+    batch.request = last_request_;
     num_waiting_keys_ += waiting_.emplace_back(std::move(batch)).chain.size();
+  }
   wake_.notify_one();
 }
 
@@ -74,15 +79,16 @@ void Prefetcher::run() {
 }
 
 void Prefetcher::promote(Batch batch) {
-  const CallLimits limits{batch.expires, &stopping_};
+  const CallLimits limits{batch.since + kPrefetchTtl, &stopping_};
   for (keep_demoted(&batch); !has_room(batch.bytes); keep_demoted(&batch)) {
-    if (early_end(limits) != Status::kOk) return;
+    if (early_end(limits) != Status::kOk || give_way() >= batch.request) return;
     std::this_thread::sleep_for(kUnreadPollInterval);
   }
   if (limits.passed()) return;
   promote_(batch.keys, *batch.space, {monotonic_now() + kPrefetchTimeout, &stopping_});
   touch(std::exchange(batch.chain, {}), *batch.space);
-  batch.expires = monotonic_now() + kPrefetchTtl;
+  keep_unread(&batch);
+  batch.since = monotonic_now();
   unread_.push_back(std::move(batch));
 }
 
@@ -119,17 +125,45 @@ void Prefetcher::keep_unread(Batch* batch) const {
 // Returns whether another `bytes` can be prefetched without exceeding the limit on unread data.
 bool Prefetcher::has_room(uint64_t bytes) {
   std::erase_if(unread_, [now = monotonic_now()](const Batch& batch) {
-    return batch.keys.empty() || batch.expires < now;
+    return batch.keys.empty() || batch.since + kPrefetchTtl < now;
   });
   for (const Batch& batch : unread_) bytes += batch.bytes;
   // A prefetched block stops counting toward the limit once a client has read it. Look for such
   // blocks, starting with the oldest batch.
   for (auto batch = unread_.begin(); bytes > unread_bytes_max_ && batch != unread_.end(); ++batch) {
-    bytes -= batch->bytes;
+    const uint64_t before = batch->bytes;
     keep_unread(&*batch);
-    bytes += batch->bytes;
+    if (batch->bytes < before) last_read_ = monotonic_now();
+    bytes = bytes - before + batch->bytes;
   }
   return bytes <= unread_bytes_max_;
+}
+
+// Gives up the requests whose blocks have long been unread, except the newest request. Returns the
+// number of the last one that it has given up, or 0.
+uint64_t Prefetcher::give_way() {
+  const Nanos long_ago = monotonic_now() - timing.member.unread_prefetch;
+  const std::lock_guard lock(mutex_);
+  uint64_t given_up = 0;
+  for (const Batch& batch : unread_) {
+    if (batch.since <= long_ago && batch.request < last_request_) given_up = batch.request;
+  }
+  if (given_up == 0) return 0;
+  // If nothing at all is being read, the waiting requests have probably been aborted too. Only the
+  // newest of them stay, as many as fit, so that these need not wait for all the others.
+  uint64_t bytes = 0;
+  for (auto batch = waiting_.rbegin(); last_read_ <= long_ago && batch != waiting_.rend();
+       ++batch) {
+    bytes += batch->bytes;
+    if (bytes + batch_bytes_max_ > unread_bytes_max_) {
+      given_up = std::max(given_up, std::min(batch->request, last_request_ - 1));
+      break;
+    }
+  }
+  std::erase_if(unread_, [&](const Batch& batch) { return batch.request <= given_up; });
+  for (; !waiting_.empty() && waiting_.front().request <= given_up; waiting_.pop_front())
+    num_waiting_keys_ -= waiting_.front().chain.size();
+  return given_up;
 }
 
 }  // namespace kvstore

@@ -210,6 +210,8 @@ struct MemberTiming {
   Nanos empty_namespace = 10'000 * kMillisecond;
   // A disk counts as hung if it completes none of its pending requests for this long.
   Nanos hung_disk = 5'000 * kMillisecond;
+  // Prefetched blocks that nobody has read for this long give way to newer prefetches.
+  Nanos unread_prefetch = 4'000 * kMillisecond;
   // A recurring warning is logged at most once per this interval.
   Nanos warn_again = 60'000 * kMillisecond;
 };
@@ -292,6 +294,9 @@ struct MasterTiming {
   Nanos rescan_min = 1'000 * kMillisecond;
   // The backoff between re-replication attempts doubles up to this limit.
   Nanos rescan_max = 60'000 * kMillisecond;
+  // A repair resumes only for room that has stayed free this long. In a full cluster, new puts soon
+  // take what removals free, and copies would displace blocks.
+  Nanos new_room = 5'000 * kMillisecond;
   // Adaptive eviction ignores the capacity of a node that has not reported for this long.
   Nanos plan_silence = 1'000 * kMillisecond;
   // Masters exchange their prefix-match statistics this often.

@@ -20,6 +20,7 @@ DRAM = 8 * MIB
 
 @pytest.fixture(params=["embedded", "shm", "tcp", pytest.param("cluster", marks=pytest.mark.slow)])
 def store(request, tmp_path, set_timing):
+    set_timing(unread_prefetch=3600)
     # Skip the master's startup wait, during which matches go to the nodes and report no tier.
     set_timing(settling=0)
     tiers = {"dram": DRAM, "ssd": tmp_path / "ssd", "ssd_capacity": "128MiB"}
@@ -129,6 +130,22 @@ def test_a_queue_of_prefetches_takes_a_quarter_of_the_dram_and_follows_the_loads
     for chain in queue:
         until(lambda chain=chain: on_ssd(store, chain) == 0)
         assert held(store, chain) == chain
+
+
+@pytest.mark.parametrize("aborted", [2, 12])
+def test_prefetches_that_nobody_reads_give_way_to_a_newer_one(tmp_path, set_timing, aborted):
+    set_timing(unread_prefetch=3600)
+    with kvstore.open(SPEC, dram=DRAM, ssd=tmp_path, ssd_capacity="64MiB", timeout_s=60) as store:
+        queue = [names(16, 100 * request) for request in range(aborted + 1)]
+        for chain in (*queue, names(200, 5000)):
+            put(store, chain)
+        for chain in queue:
+            store.prefetch(chain, wait=False)
+        until(lambda: on_ssd(store, queue[0] + queue[1]) == 0)
+        set_timing(unread_prefetch=0)
+        until(lambda: on_ssd(store, queue[-1]) == 0, 30)
+        # The aborted requests that were still waiting have not flushed the DRAM.
+        assert all(on_ssd(store, chain) == 16 for chain in queue[2:-2])
 
 
 @pytest.mark.slow
