@@ -128,6 +128,7 @@ kvstore_sources(control_sources
   connection/handshake.cc connection/maintenance_thread.cc connection/mapped_pool.cc connection/mapping.cc
   connection/nic_choice.cc connection/path_upkeep.cc connection/route.cc connection/topology.cc
   disk/disk_file.cc disk/disk_heap.cc disk/disk_queue*.cc disk/regions_health.cc disk/regions_packing.cc
+  disk/regions_split.cc disk/split_*.cc
   gpu/cuda_driver.cc gpu/device.cc gpu/pool_pin.cc gpu/self_test.cc
   master/copy_*.cc master/member_registry.cc master/members.cc master/namespaces.cc master/member_records.cc
   master/named_put_relay.cc master/replica_scans.cc master/tenancy.cc

@@ -131,7 +131,7 @@ def sizes() -> Iterator[str]:
     yield f"| a shard in its DRAM | {sizing.DRAM_SHARD_BYTES}, and {checksum} |"
     manifest = f"{sizing.MANIFEST_SHARD_BYTES} more, and {checksum}"
     yield f"| the same while a [kept pool](restarts.md) changes hands | {manifest} |"
-    yield f"| a shard on its SSD | {sizing.SSD_SHARD_BYTES}, and {checksum} |"
+    yield f"| a shard on its SSD | {sizing.SSD_SHARD_BYTES} |"
     nic, peer = sizing.RDMA_NIC_BYTES // MIB, sizing.RDMA_PEER_BYTES // 1024
     yield f"| an RDMA NIC, in a node or client | {nic} MiB, and {peer} KiB for each peer |"
     yield f"| a master | {sizing.MASTER_BYTES // MIB} MiB |"

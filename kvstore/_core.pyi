@@ -156,8 +156,9 @@ class Node:  # A Node owns a memory pool, its block table and its threads.
     def ssd_way(self) -> str: ...  # Returns the I/O backend: "io_uring" or "threads".
 
 JournalChange: TypeAlias = tuple[bytes, bytes | None]  # A value of None deletes the key.
-# A block in an SSD region is (position, offset, key, namespace, version, length, text).
-RegionBlock: TypeAlias = tuple[int, int, bytes, bytes, int, int, bytes]
+# A block in an SSD region is (position, offset, key, namespace, version, length, text), and then
+# the id and the whole length of a split block, which are 0 unless this is a fragment.
+RegionBlock: TypeAlias = tuple[int, int, bytes, bytes, int, int, bytes, int, int]
 
 # Returns an SSD region's generation and blocks, or None if its table cannot be decoded.
 def read_region(table: bytes) -> tuple[int, list[RegionBlock]] | None: ...

@@ -77,7 +77,7 @@ def dram_bookkeeping_bytes(shape: BlockShape, pool_bytes: int, *, kept: bool = T
 
 def ssd_bookkeeping_bytes(shape: BlockShape, ssd_bytes: int) -> int:
     """Returns the DRAM that a node needs to index its blocks on SSD, including during startup."""
-    return _on_ssd(shape, ssd_bytes) * (SSD_SHARD_BYTES + CHECKSUM_BYTES * shape.checksums)
+    return _on_ssd(shape, ssd_bytes) * SSD_SHARD_BYTES
 
 
 def node_bytes(shape: BlockShape, pool_bytes: int, ssd_bytes: int = 0, disks: int = 0) -> int:

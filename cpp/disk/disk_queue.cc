@@ -136,8 +136,13 @@ std::shared_ptr<DiskMemory> DiskMemoryPool::take(size_t bytes) {
 }
 
 void DiskMemoryPool::give(std::unique_ptr<DiskMemory> memory) {
+  if (memory->bytes().size() > kept_max_) return;
   const std::lock_guard lock(mutex_);
-  if (kept_ + memory->bytes().size() > kept_max_) return;
+  // The oldest buffers make room, because their sizes may no longer be in demand.
+  while (kept_ + memory->bytes().size() > kept_max_) {
+    kept_ -= spare_.front()->bytes().size();
+    spare_.erase(spare_.begin());
+  }
   kept_ += memory->bytes().size();
   spare_.push_back(std::move(memory));
 }

@@ -118,11 +118,12 @@ std::optional<Regions::Room> Disks::find_room(uint64_t length, uint32_t stream, 
 }
 
 bool Disks::fits(uint64_t bytes) {
-  if (bytes <= region_bytes()) return true;
+  const uint64_t most = disks_[0]->rule().block_max();
+  if (bytes <= most) return true;
   ++num_refused_;
   if (!reported_too_large_.exchange(true)) {
-    disks_[0]->say("ssd: blocks over " + std::to_string(region_bytes() >> 20) +
-                   " MiB are not kept; a larger capacity raises this limit, up to 64 MiB");
+    disks_[0]->say("ssd: blocks over " + std::to_string(most >> 20) +
+                   " MiB are not kept; a larger capacity raises this limit");
   }
   return false;
 }
@@ -167,6 +168,15 @@ uint64_t Disks::bytes_to_save() const {
     if (disk->on()) regions += all - all / kReclaimableShare - kSpareRegions;
   }
   return regions * region_bytes();
+}
+
+std::optional<uint64_t> Disks::room_for(uint64_t length) const {
+  const SplitRule& rule = disks_[0]->rule();
+  const uint64_t bytes = std::max(kDiskAlign, disk_aligned(length));
+  if (bytes > rule.block_max()) return std::nullopt;
+  // Whole blocks leave the remainder of a region unused, and splitting bounds that waste.
+  const uint64_t unused = std::min(rule.region_bytes % bytes, rule.whole_max());
+  return bytes + bytes * unused / (rule.region_bytes - unused);
 }
 
 void Disks::seal() {

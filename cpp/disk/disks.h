@@ -77,6 +77,8 @@ class Disks {
   // At shutdown, the node saves blocks from DRAM to SSD. This function returns how many bytes it
   // can save before those blocks start to evict each other.
   uint64_t bytes_to_save() const;
+  // Estimates how much of that room a block takes, or returns nullopt if the block is too large.
+  std::optional<uint64_t> room_for(uint64_t length) const;
   void seal();  // Makes every later reserve() fail.
   // Flushes partly filled regions, and waits until they are written and journaled. It waits beyond
   // the deadline for a disk that keeps completing writes, since their number is small.

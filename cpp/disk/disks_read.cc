@@ -4,7 +4,7 @@
 #include <new>
 #include <utility>
 
-#include "disk/disks.h"
+#include "disk/split_read.h"
 
 namespace kvstore {
 namespace {
@@ -169,7 +169,7 @@ class DiskRead {
     std::vector<std::span<uint8_t>> pieces;
     if (source.memory != nullptr) {
       chunk.owner = source.memory;
-      chunk.bytes = source.memory->bytes().subspan(chunk.offset, chunk.length);
+      chunk.bytes = source.memory->bytes().subspan(source.in_buffer, chunk.length);
       chunk.result = Result::kBuffered;
     } else if (source.offset) {
       pieces = give_destination(*target, &chunk);
@@ -255,7 +255,12 @@ class DiskRead {
 }  // namespace
 
 void Disks::read(std::span<const DiskFound> wanted, const TierReader& reader) {
-  DiskRead(*this, *common_->memories, wanted, reader).run();
+  DiskMemoryPool& memories = *common_->memories;
+  if (std::ranges::none_of(wanted, &DiskFound::is_split))
+    return DiskRead(*this, memories, wanted, reader).run();
+  SplitRead split(*this, memories, wanted, reader);
+  DiskRead(*this, memories, split.fragments(), split.fragment_reader()).run();
+  split.end();
 }
 
 }  // namespace kvstore

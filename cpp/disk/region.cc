@@ -13,11 +13,12 @@ uint64_t DiskRegion::usable_bytes(const Gaps& gaps, uint64_t block_bytes) {
   return bytes;
 }
 
-uint64_t DiskRegion::retained_bytes() const {
+uint64_t DiskRegion::bytes_of(DiskPlace::Fate fate) const {
+  // The end of a large clear empties hundreds of regions at once. Scanning them all would stall
+  // reads for 50 ms (the `pauses` benchmark).
   if (live == 0) return 0;
   uint64_t bytes = 0;
-  for (const DiskPlace& place : places)
-    bytes += place.fate == DiskPlace::Fate::kRetained ? place.disk_bytes() : 0;
+  for (const DiskPlace& place : places) bytes += place.fate == fate ? place.disk_bytes() : 0;
   return bytes;
 }
 
@@ -37,7 +38,9 @@ DiskRegion::Gaps DiskRegion::find_gaps(uint64_t region_bytes, bool without_victi
   return found;
 }
 
-void DiskRegion::drop_unused_tails() {
+void DiskRegion::prepare(size_t count) {
+  places.reserve(live + count);
+  unwritten.reserve(count);
   std::string used;
   used.reserve(tails.size());  // Reserving up front ensures that the loop below cannot throw.
   for (DiskPlace& place : places) {
@@ -49,10 +52,11 @@ void DiskRegion::drop_unused_tails() {
   tails.swap(used);
 }
 
-std::optional<uint32_t> DiskRegion::reserve(uint64_t bytes) {
+std::optional<uint32_t> DiskRegion::reserve(uint64_t bytes, std::optional<uint64_t> in_buffer) {
+  if (gaps.empty() || gaps.rbegin()->bytes < bytes) return std::nullopt;
   const auto fitting = gaps.lower_bound({static_cast<uint32_t>(bytes), 0});
-  if (fitting == gaps.end()) return std::nullopt;
-  const Range room{static_cast<uint32_t>(bytes), fitting->offset};
+  const Write room{static_cast<uint32_t>(bytes), fitting->offset,
+                   in_buffer.value_or(fitting->offset)};
   while (next_position < places.size() && places[next_position].live()) ++next_position;
   if (next_position == places.size()) places.emplace_back();
   if (!unwritten.empty() && unwritten.back().offset + unwritten.back().bytes == room.offset) {
@@ -64,6 +68,7 @@ std::optional<uint32_t> DiskRegion::reserve(uint64_t bytes) {
   rest.value() = {rest.value().bytes - room.bytes, room.offset + room.bytes};
   if (rest.value().bytes > 0) gaps.insert(std::move(rest));
   places[next_position].offset = room.offset;
+  places[next_position].split = 0;
   ++open;
   return next_position++;
 }
@@ -82,6 +87,7 @@ void DiskRegion::add(uint32_t position, const BlockRecord& record) {
                       .tail = tail,
                       .text_bytes = static_cast<uint32_t>(record.text.size()),
                       .checksums = record.checksums,
+                      .split = places[position].split,
                       .replicas = record.replicas,
                       .kept = record.kept,
                       .fate = DiskPlace::Fate::kRetained};

@@ -37,6 +37,8 @@ struct DiskPlace {
   uint32_t version = 0, length = 0, offset = 0;
   uint32_t tail = 0, text_bytes = 0;
   ChecksumSummary checksums{};
+  // `split` is 0 for a whole block. For a fragment, it is the block's number in SplitBlocks.
+  uint32_t split = 0;
   // `heap_index` is the block's index in its LRU heap (reuse_order.h). The index is valid only
   // while `fate` is kRetained.
   uint32_t heap_index = 0;
@@ -63,18 +65,25 @@ struct DiskRegion {
     auto operator<=>(const Range&) const = default;
   };
   using Gaps = std::set<Range>;  // Gaps are sorted by size, smallest first.
+  struct Write {
+    uint32_t bytes = 0, offset = 0;
+    uint64_t in_buffer = 0;  // The bytes start at this offset of the write buffer.
+  };
 
   // Returns how many bytes of the gaps can be filled with whole blocks of `block_bytes`.
   static uint64_t usable_bytes(const Gaps& gaps, uint64_t block_bytes);
 
-  uint64_t retained_bytes() const;
+  uint64_t bytes_of(DiskPlace::Fate fate) const;
   // Returns the region's free ranges. If `without_victims` is true, blocks that await eviction are
   // treated as free space.
   Gaps find_gaps(uint64_t region_bytes, bool without_victims) const;
-  void drop_unused_tails();
+  // Drops the string keys of erased blocks, and allocates what `count` calls of reserve() need.
+  void prepare(size_t count);
   // Reserves space in the smallest gap that fits, and returns the new block's index in `places`.
-  std::optional<uint32_t> reserve(uint64_t bytes);
-  void add(uint32_t position, const BlockRecord& record);  // May throw bad_alloc.
+  // A fragment names its offset in the write buffer.
+  std::optional<uint32_t> reserve(uint64_t bytes, std::optional<uint64_t> in_buffer = {});
+  // May throw bad_alloc if the block has a string key.
+  void add(uint32_t position, const BlockRecord& record);
   bool is_written(const DiskPlace& place) const { return place.generation <= written_generation; }
   bool is_buffered(const DiskPlace& place) const {
     return memory != nullptr && (!is_written(place) || packed_for != 0);
@@ -115,12 +124,12 @@ struct DiskRegion {
   // `packed_for` is the new block's size. Otherwise it is 0.
   uint64_t packed_for = 0;
 
-  // `memory` is the write buffer. It has the same layout as the region on disk, and exists only in
-  // the states kFilling, kWriting and kLost.
+  // `memory` is the write buffer. It has the same layout as the region on disk, unless it holds a
+  // split block. It exists only in the states kFilling, kWriting and kLost.
   std::shared_ptr<DiskMemory> memory;
   Gaps gaps;
   // `unwritten` lists the byte ranges of the write buffer that still have to be written to disk.
-  std::vector<Range> unwritten;
+  std::vector<Write> unwritten;
   // The search for an unused element of `places` starts at this index.
   uint32_t next_position = 0;
   // `open` counts the blocks that are reserved but not yet committed or aborted.

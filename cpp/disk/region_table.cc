@@ -14,7 +14,7 @@ constexpr uint32_t kTableFormat = 1;
 
 // A line has a namespace version and a list of 32-bit words. In a plain line, the words are the
 // checksums of the block's parts. In an extended line, the version is kExtendedLine and the words are a
-// LineExtension. No namespace has that version, so releases before 0.6 delete such a line as if its block
+// LineExtension, followed by a RegionTable::Fragment if the block is split. No namespace has that version, so releases before 0.6 delete such a line as if its block
 // had been cleared. A line that they merely ignored could bring back what is removed under them.
 constexpr uint32_t kExtendedLine = 0;
 struct LineExtension {
@@ -23,7 +23,7 @@ struct LineExtension {
 };
 
 bool is_plain_line(const RegionTable::Line& line) {
-  return line.record.length <= line.record.part_bytes;
+  return !line.is_fragment() && line.record.length <= line.record.part_bytes;
 }
 
 void append_words(std::string* bytes, const auto&... values) {
@@ -34,6 +34,7 @@ void append_words(std::string* bytes, const auto&... values) {
 void append_line_words(std::string* bytes, const RegionTable::Line& line) {
   if (is_plain_line(line)) return append_words(bytes, line.record.checksums.whole);
   const LineExtension extension{line.record.version, line.record.checksums};
+  if (line.is_fragment()) return append_words(bytes, extension, line.fragment);
   append_words(bytes, extension);
 }
 
@@ -48,7 +49,7 @@ bool read_line_words(std::span<const uint32_t> words, RegionTable::Line* line) {
   if (!reader.read(&extension)) return false;
   record.version = extension.version;
   record.checksums = extension.checksums;
-  return reader.done();
+  return reader.done() || (reader.read(&line->fragment) && reader.done());
 }
 
 }  // namespace
@@ -119,7 +120,7 @@ std::string RegionTable::encode_metadata(const StampClock& clock) const {
   std::string bytes;
   append_value(&bytes, kTableFormat);
   append_value(&bytes, generation);
-  for (const auto& [position, offset, record] : lines) {
+  for (const auto& [position, offset, record, fragment] : lines) {
     const bool dated = clock.wall != 0 && record.used != 0;
     if (!dated && record.replicas == 1 && !record.kept) continue;
     append_value(&bytes, position);

@@ -21,10 +21,20 @@ struct StampClock {
 };
 
 struct RegionTable {
+  // This struct says which part of a split block (split_blocks.h) a line describes.
+  struct Fragment {
+    // The id is the generation in which the first fragment's region took the block. No fragment's
+    // region has a lower generation, so an id is not reused while the journal lists one of them.
+    uint64_t id = 0;
+    uint64_t start = 0, block_length = 0;
+  };
   struct Line {
+    bool is_fragment() const { return fragment.id != 0; }
+
     uint32_t position = 0;
     uint32_t offset = 0;
-    BlockRecord record;
+    BlockRecord record;  // A fragment has its own length, but its block's checksums.
+    Fragment fragment{};
   };
   uint64_t generation = 0;
   std::vector<Line> lines;

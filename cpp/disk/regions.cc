@@ -95,8 +95,7 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, uint32_t stream, 
     if (!room) room = take_room(filling_[stream], length);
     if (!room) set_aside(stream, &out);
     try {
-      if (!room && may_begin && begin_region(stream, bytes))
-        room = take_room(filling_[stream], length);
+      if (!room && may_begin && !at_buffer_limit()) room = reserve_in_ready(stream, length);
       *later = !room && may_begin;
     } catch (const std::bad_alloc&) {
       // Do not rethrow: `out` may hold disk writes that must still be submitted.
@@ -130,35 +129,51 @@ uint64_t Regions::smallest_block() const {
   return bytes == UINT64_MAX ? kDiskAlign : std::max(bytes, kDiskAlign);
 }
 
-bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
-  while (!ready_.empty() && !at_buffer_limit()) {
-    // Free space is about to shrink, so wake the background eviction thread.
-    common_->want_work();
-    const uint32_t number = ready_.front();
-    Region& region = regions_[number];
-    Region::Gaps gaps = region.find_gaps(file_->region_bytes(), false);
-    if (Region::usable_bytes(gaps, std::max(block_bytes, kDiskAlign)) == 0) {
-      waiting_bytes_ = std::max(waiting_bytes_, block_bytes);
-      set_room(number, 0);
-      keep(number, smallest_block());
-      ready_.pop_front();
-      continue;
-    }
-    region.drop_unused_tails();
-    region.memory = common_->memories->take(file_->region_bytes());
-    ready_.pop_front();
+std::optional<Regions::Room> Regions::reserve_in_ready(uint32_t stream, uint64_t length) {
+  const uint64_t bytes = disk_aligned(length);
+  Region::Gaps gaps = ready_gaps(0, bytes);
+  if (gaps.empty()) return std::nullopt;
+  if (gaps.rbegin()->bytes < bytes) return reserve_split(length);
+  regions_[ready_.front()].prepare(1);
+  filling_[stream] =
+      open_region(std::move(gaps), common_->memories->take(file_->region_bytes()), bytes);
+  return take_room(filling_[stream], length);
+}
+
+// Returns the gaps of ready_[index], or none if there is no such region. Regions whose gaps are of no
+// use to the block first go back among the candidates for reuse.
+DiskRegion::Gaps Regions::ready_gaps(size_t index, uint64_t block_bytes) {
+  while (index < ready_.size()) {
+    const uint32_t number = ready_[index];
+    Region::Gaps gaps = regions_[number].find_gaps(file_->region_bytes(), false);
+    if (!gaps.empty() && gaps.rbegin()->bytes >= rule_.gap_for(block_bytes)) return gaps;
+    waiting_bytes_ = std::max(waiting_bytes_, block_bytes);
     set_room(number, 0);
-    if (region.generation == 0) --num_unused_;
-    region.state = State::kFilling;
-    region.generation = ++common_->last_generation;
-    region.gaps = std::move(gaps);
-    region.next_position = 0;
-    smallest_ = {block_bytes, smallest_[0]};
-    filling_[stream] = number;
-    ++num_write_buffers_;
-    return true;
+    keep(number, smallest_block());
+    ready_.erase(ready_.begin() + static_cast<ptrdiff_t>(index));
+    common_->want_work();
   }
-  return false;
+  return {};
+}
+
+// Starts filling the first ready region, and returns its number.
+uint32_t Regions::open_region(Region::Gaps gaps, std::shared_ptr<DiskMemory> memory,
+                              uint64_t block_bytes) {
+  // Free space is about to shrink, so wake the background eviction thread.
+  common_->want_work();
+  const uint32_t number = ready_.front();
+  Region& region = regions_[number];
+  ready_.pop_front();
+  set_room(number, 0);
+  if (region.generation == 0) --num_unused_;
+  region.state = State::kFilling;
+  region.generation = ++common_->last_generation;
+  region.memory = std::move(memory);
+  region.gaps = std::move(gaps);
+  region.next_position = 0;
+  smallest_ = {block_bytes, smallest_[0]};
+  ++num_write_buffers_;
+  return number;
 }
 
 // Handles a write buffer that cannot fit the next block. A nearly full buffer is flushed. Any other
@@ -183,21 +198,37 @@ void Regions::end_place(uint32_t number, Requests* out) {
   if (region.open == 0 && std::ranges::count(filling_, number) == 0) write_out(number, out);
 }
 
-bool Regions::commit(DiskRef ref, const BlockRecord& record) {
+void Regions::end_reservation(DiskRef ref, Requests* out) {
+  const uint32_t aborted = place(ref) == nullptr ? place_at({ref.region, ref.position}).split : 0;
+  for_each_fragment(ref, [&](Block at) { end_place(at.region, out); });
+  splits_.erase(aborted);
+}
+
+bool Regions::commit(DiskRef ref, BlockRecord record) {
   Requests out;
   bool added = true;
   {
     const std::lock_guard lock(mutex_);
+    const auto add = [&](Block at, uint64_t length) {
+      record.length = length;
+      regions_[at.region].add(at.position, record);
+      // Only the first fragment has the string key, so only the first can fail.
+      record.text.clear();
+      order_.add(at);
+      usage_.bytes += length;
+      usage_.admitted_bytes += length;
+    };
     try {
-      regions_[ref.region].add(ref.position, record);
-      order_.add({ref.region, ref.position});
+      if (const uint32_t split = place_at({ref.region, ref.position}).split) {
+        for (const auto& fragment : splits_.at(split).fragments) add(fragment.at, fragment.length);
+      } else {
+        add({ref.region, ref.position}, record.length);
+      }
       ++usage_.blocks;
-      usage_.bytes += record.length;
-      usage_.admitted_bytes += record.length;
     } catch (const std::bad_alloc&) {
       added = false;
     }
-    end_place(ref.region, &out);
+    end_reservation(ref, &out);
   }
   start(std::move(out));
   return added;
@@ -207,7 +238,7 @@ void Regions::abort(DiskRef ref) {
   Requests out;
   {
     const std::lock_guard lock(mutex_);
-    end_place(ref.region, &out);
+    end_reservation(ref, &out);
   }
   start(std::move(out));
 }
@@ -216,7 +247,6 @@ void Regions::write_out(uint32_t number, Requests* out) {
   if (closed_) return;
   Region& region = regions_[number];
   region.state = State::kWriting;
-  region.gaps.clear();
   region.places.shrink_to_fit();
   region.tails.shrink_to_fit();
   if (region.live == 0) region.unwritten.clear();
@@ -230,16 +260,16 @@ void Regions::write_pieces(const std::shared_ptr<Writing>& writing, Requests* ou
     return writing->error == 0 && writing->next_range < region.unwritten.size();
   };
   while (has_more() && !closed_ && writing->bytes_in_flight < kWriteWindow) {
-    Region::Range& range = region.unwritten[writing->next_range];
+    Region::Write& range = region.unwritten[writing->next_range];
     const auto bytes = std::min<uint32_t>(kWritePiece, range.bytes);
     out->push_back({file_->descriptor(), true, file_->offset_of(writing->region) + range.offset,
-                    region.memory->bytes().subspan(range.offset, bytes),
+                    region.memory->bytes().subspan(range.in_buffer, bytes),
                     [writing, bytes, alive = alive_, memory = region.memory](int error) {
                       const std::lock_guard lock(alive->mutex);
                       if (alive->regions != nullptr)
                         alive->regions->piece_written(writing, bytes, error);
                     }});
-    range = {range.bytes - bytes, range.offset + bytes};
+    range = {range.bytes - bytes, range.offset + bytes, range.in_buffer + bytes};
     if (range.bytes == 0) ++writing->next_range;
     writing->started_bytes += bytes;
     writing->bytes_in_flight += bytes;
@@ -281,7 +311,8 @@ void Regions::start(Requests requests) {
 
 void Regions::written(const Writing& writing) {
   Region& region = regions_[writing.region];
-  region.unwritten = std::vector<Region::Range>();
+  region.unwritten = std::vector<Region::Write>();
+  const Region::Gaps unfilled = std::exchange(region.gaps, {});
   write_done_.notify_all();
   common_->want_work();
   if (writing.error != 0) {
@@ -303,18 +334,27 @@ void Regions::written(const Writing& writing) {
   ++common_->catch_ups;
   note_region(writing.region);
   needs_data_sync_ = true;
-  if (std::exchange(region.packed_for, 0) == 0) return keep(writing.region, smallest_block());
-  is_packing_ = false;
+  if (std::exchange(region.packed_for, 0) != 0) {
+    is_packing_ = false;
+    ready_.push_back(writing.region);
+  } else if (region.live > 0 && Region::usable_bytes(unfilled, rule_.whole_max()) > 0) {
+    // A large block has left much of the region empty, and the next blocks fill that rest.
+    ready_.push_front(writing.region);
+    set_room(writing.region, Region::usable_bytes(unfilled, kDiskAlign));
+  } else {
+    return keep(writing.region, smallest_block());
+  }
   region.state = State::kReady;
-  ready_.push_back(writing.region);
 }
 
 // Makes the region a candidate for reuse. Candidates are ranked by their reclaimable space.
 void Regions::keep(uint32_t number, uint64_t block_bytes) {
   Region& region = regions_[number];
   if (region.live == 0) return begin_leaving(number);
-  order_.offer(number,
-               (file_->region_bytes() - region.retained_bytes()) / block_bytes * block_bytes);
+  const uint64_t room = file_->region_bytes() - region.bytes_of(Place::Fate::kRetained);
+  // A block that may be split can use all of the room, if that is worth a write.
+  const uint64_t gap = rule_.gap_for(block_bytes);
+  order_.offer(number, gap < block_bytes && gap <= room ? room : room / gap * gap);
   region.state = State::kKept;
 }
 
@@ -354,13 +394,15 @@ void Regions::wait_written(Nanos deadline) {
 uint64_t Regions::free_bytes() const {
   if (!on()) return 0;
   const std::lock_guard lock(mutex_);
-  const size_t spare = std::max(room_bytes_ / file_->region_bytes(), kFreeAhead) - kFreeAhead;
+  // An eviction may overshoot the room that is kept for split blocks by as much again.
+  const uint64_t room = room_bytes_ - std::min(room_bytes_, 2 * room_for_splits());
+  const size_t spare = std::max(room / file_->region_bytes(), kFreeAhead) - kFreeAhead;
   return std::max<uint64_t>(spare, num_unused_) * file_->region_bytes();
 }
 
 bool Regions::behind() const {
   const std::lock_guard lock(mutex_);
-  return on() && is_in_use_ && (ready_.empty() || at_buffer_limit());
+  return on() && is_in_use_ && (ready_.empty() || wanted_room_ != 0 || at_buffer_limit());
 }
 
 // ---- find --------------------------------------------------------------------------------------
@@ -377,54 +419,64 @@ std::optional<DiskFound> Regions::find(DiskRef ref, const std::string* space) co
   const std::lock_guard lock(mutex_);
   const Place* const found = place(ref);
   if (found == nullptr || (space != nullptr && found->space != space)) return std::nullopt;
-  return DiskFound{ref, found->offset, regions_[ref.region].record(*found), found->eviction_class};
+  DiskFound block{ref, found->split == 0 ? found->offset : DiskFound::kSplit,
+                  regions_[ref.region].record(*found), found->eviction_class};
+  block.record.length = block_length(*found);
+  return block;
 }
 
 RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas) {
   const std::lock_guard lock(mutex_);
-  if (place(ref) == nullptr) return {};
-  Place& found = regions_[ref.region].places[ref.position];
-  const RecordUse before{found.used, found.length, found.replicas};
-  regions_[ref.region].metadata_changed |= used > found.used || replicas > found.replicas;
-  found.touched = found.touched || used > found.used;
-  if (used > found.used) order_.retain({ref.region, ref.position}, used, found.eviction_class);
-  found.replicas = std::max(found.replicas, replicas);
+  const Place* const first = place(ref);
+  if (first == nullptr) return {};
+  const RecordUse before{first->used, block_length(*first), first->replicas};
+  for_each_fragment(ref, [&](Block at) {
+    Place& found = place_at(at);
+    regions_[at.region].metadata_changed |= used > found.used || replicas > found.replicas;
+    found.touched = found.touched || used > found.used;
+    if (used > found.used) order_.retain(at, used, found.eviction_class);
+    found.replicas = std::max(found.replicas, replicas);
+  });
   return before;
 }
 
 void Regions::classify(DiskRef ref, EvictionClass eviction_class) {
   const std::lock_guard lock(mutex_);
-  const Place* const found = place(ref);
-  if (found == nullptr || found->eviction_class == eviction_class) return;
-  if (found->fate != Place::Fate::kRetained && eviction_class == EvictionClass::kEvictFirst) {
-    // Do not call retain() here, because it would cancel the block's pending eviction.
-    regions_[ref.region].places[ref.position].eviction_class = eviction_class;
-  } else {
-    order_.retain({ref.region, ref.position}, found->used, eviction_class);
-  }
+  if (place(ref) == nullptr) return;
+  for_each_fragment(ref, [&](Block at) {
+    Place& found = place_at(at);
+    if (found.eviction_class == eviction_class) return;
+    if (found.fate != Place::Fate::kRetained && eviction_class == EvictionClass::kEvictFirst) {
+      // Do not call retain() here, because it would cancel the block's pending eviction.
+      found.eviction_class = eviction_class;
+    } else {
+      order_.retain(at, found.used, eviction_class);
+    }
+  });
 }
 
 void Regions::protect(DiskRef ref) {
   constexpr uint64_t kGraceShare = 32, kGraceRegionsMin = 3;
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return;
-  Region& region = regions_[ref.region];
-  region.protected_until =
-      common_->last_generation.load() + kGraceRegionsMin + regions_.size() / kGraceShare;
-  if (const Place& named = region.places[ref.position];
-      named.eviction_class == EvictionClass::kEvictFirst)
-    order_.retain({ref.region, ref.position}, named.used, EvictionClass::kUnclassified);
+  for_each_fragment(ref, [&](Block at) {
+    regions_[at.region].protected_until =
+        common_->last_generation.load() + kGraceRegionsMin + regions_.size() / kGraceShare;
+    if (place_at(at).eviction_class == EvictionClass::kEvictFirst)
+      order_.retain(at, place_at(at).used, EvictionClass::kUnclassified);
+  });
 }
 
 void Regions::set_kept(DiskRef ref, bool kept) {
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return;
-  Region& region = regions_[ref.region];
-  Place& found = region.places[ref.position];
-  region.metadata_changed |= found.kept != kept;
-  found.kept = kept;
-  if (kept && found.fate != Place::Fate::kRetained)
-    order_.retain({ref.region, ref.position}, found.used, EvictionClass::kUnclassified);
+  for_each_fragment(ref, [&](Block at) {
+    Place& found = place_at(at);
+    regions_[at.region].metadata_changed |= found.kept != kept;
+    found.kept = kept;
+    if (kept && found.fate != Place::Fate::kRetained)
+      order_.retain(at, found.used, EvictionClass::kUnclassified);
+  });
 }
 
 Regions::Source Regions::source_of(const DiskFound& block) const {
@@ -432,8 +484,12 @@ Regions::Source Regions::source_of(const DiskFound& block) const {
   const Region& region = regions_[block.ref.region];
   const Place* const found = place(block.ref);
   if (found == nullptr || found->offset != block.offset || !on()) return {};
-  if (region.is_buffered(*found)) return {region.memory, std::nullopt};
-  return {nullptr, file_->offset_of(block.ref.region)};
+  if (!region.is_buffered(*found)) return {nullptr, file_->offset_of(block.ref.region)};
+  // A fragment that has been written is buffered again only for a compaction of its region.
+  if (found->split == 0 || region.is_written(*found))
+    return {region.memory, std::nullopt, found->offset};
+  return {region.memory, std::nullopt,
+          splits_.describe(found->split, {block.ref.region, block.ref.position}).start};
 }
 
 // ---- eviction and removal -----------------------------------------------------------------------
@@ -446,21 +502,39 @@ const Regions::Place* Regions::place(DiskRef ref) const {
   return place.live() && place.generation == ref.generation ? &place : nullptr;
 }
 
+Regions::Block Regions::first_fragment(Block at) const {
+  return place_at(at).split == 0 ? at : splits_.at(place_at(at).split).fragments.front().at;
+}
+
+uint64_t Regions::block_length(const Place& place) const {
+  return place.split == 0 ? place.length : splits_.at(place.split).length;
+}
+
 int64_t Regions::erase(DiskRef ref, bool already_journaled) {
   const std::lock_guard lock(mutex_);
-  if (place(ref) == nullptr) return 0;
-  Region& region = regions_[ref.region];
-  Place& gone = region.places[ref.position];
-  --region.live;
+  const Place* const first = place(ref);
+  if (first == nullptr) return 0;
+  const auto length = static_cast<int64_t>(block_length(*first));
+  // All fragments go before anything is journaled, which may run out of memory.
+  for_each_fragment(ref, [&](Block at) {
+    Region& region = regions_[at.region];
+    --region.live;
+    usage_.bytes -= place_at(at).length;
+    order_.erase(at);
+    if (region.state != State::kReady) return;
+    set_room(at.region,
+             std::min(file_->region_bytes(), region.room_bytes + place_at(at).disk_bytes()));
+  });
   --usage_.blocks;
-  usage_.bytes -= gone.length;
-  const auto length = static_cast<int64_t>(gone.length);
-  order_.erase({ref.region, ref.position});
-  if (region.state == State::kKept && region.live == 0) {
-    begin_leaving(ref.region);
-  } else if (!already_journaled && region.is_written(gone)) {
-    note_removal(ref);
-  }
+  for_each_fragment(ref, [&](Block at) {
+    const Region& region = regions_[at.region];
+    if (region.state == State::kKept && region.live == 0) {
+      begin_leaving(at.region);
+    } else if (!already_journaled && region.is_written(place_at(at))) {
+      note_removal(ref_of(at));
+    }
+  });
+  splits_.erase(first->split);
   return length;
 }
 
@@ -469,22 +543,58 @@ void Regions::set_room(uint32_t number, uint64_t bytes) {
 }
 
 bool Regions::has_room_ahead() const {
-  return room_bytes_ > (kFreeAhead - 1) * file_->region_bytes() ||
+  if (room_bytes_ < wanted_room_) return false;
+  return room_bytes_ > (kFreeAhead - 1) * file_->region_bytes() + room_for_splits() ||
          ready_.size() + leaving_.size() >= kRegionsAheadMax;
+}
+
+// Returns a region with a gap that the requested block can use, or else a region to compact.
+std::optional<uint32_t> Regions::choose_region(ReuseOrder::Request request) {
+  const uint64_t gap = rule_.gap_for(request.block_bytes);
+  // A compaction rewrites the whole region, so it should gain more than one small fragment.
+  const uint64_t gain = std::min(request.block_bytes, file_->region_bytes() / 2);
+  request.block_bytes = gap;
+  const auto chosen = order_.choose(request);
+  if (!chosen || gain <= gap || order_.has_gap(*chosen, gap)) return chosen;
+  request.block_bytes = gain;
+  return order_.choose(request);
+}
+
+// Starts evicting a region's victims. A split block also frees room in other regions. Those are reused
+// at once, so that no further block is evicted for room that this one leaves.
+void Regions::evict_victims(uint32_t number) {
+  std::set<uint32_t> freed{number};
+  std::vector<Block> victims;
+  for (uint32_t position = 0; position < regions_[number].places.size(); ++position) {
+    if (place_at({number, position}).fate != Place::Fate::kVictim) continue;
+    for_each_fragment(ref_of({number, position}), [&](Block at) {
+      if (regions_[at.region].state != State::kKept) return;
+      freed.insert(at.region);
+      victims.push_back(at);
+    });
+  }
+  for (const Block at : victims) order_.begin_eviction(at);
+  for (const uint32_t region : freed) begin_leaving(region);
 }
 
 std::optional<Regions::Leaving> Regions::leaving(const Spaces& over_quota, Stamp in_use_since) {
   const std::lock_guard lock(mutex_);
   const auto plan = common_->plan_is_active();
   while (is_in_use_ && !has_room_ahead() && !is_packing_) {
-    const uint64_t block_bytes = std::max(std::exchange(waiting_bytes_, 0), smallest_block());
-    const auto chosen = order_.choose(
+    const uint64_t block_bytes = std::max(
+        {std::exchange(waiting_bytes_, 0), smallest_block(), wanted_room_ == 0 ? 0 : split_bytes_});
+    const auto chosen = choose_region(
         {over_quota, plan, block_bytes, common_->last_generation.load(), in_use_since});
     if (!chosen) break;
-    const bool has_gap = order_.has_gap(*chosen, block_bytes);
-    begin_leaving(*chosen);
-    if (!has_gap && regions_[*chosen].room_bytes >= block_bytes)
-      begin_packing(*chosen, block_bytes);
+    const uint64_t gap = rule_.gap_for(block_bytes);
+    const bool has_gap = order_.has_gap(*chosen, gap);
+    evict_victims(*chosen);
+    if (!has_gap && regions_[*chosen].room_bytes >= gap) begin_packing(*chosen, gap);
+  }
+  // The waiting block tries again once it has its room, or once no more room is on its way.
+  if (wanted_room_ != 0 && (ready_bytes() >= wanted_room_ || (leaving_.empty() && !is_packing_))) {
+    wanted_room_ = 0;
+    ++common_->catch_ups;
   }
   next_victim_.store(plan ? plan->horizon : order_.oldest_use(), std::memory_order_relaxed);
   if (leaving_.empty()) return std::nullopt;
@@ -493,15 +603,18 @@ std::optional<Regions::Leaving> Regions::leaving(const Spaces& over_quota, Stamp
   if (region.forgotten_by > journaled_) return std::nullopt;
   if (region.live == 0) return leaving;
   for (uint32_t position = 0; position < region.places.size(); ++position) {
-    if (const Place& place = region.places[position]; region.loses(place))
-      leaving.blocks.push_back({place.generation, leaving.region, position, number_});
+    if (region.loses(region.places[position]))
+      leaving.blocks.push_back(ref_of(first_fragment({leaving.region, position})));
   }
   return leaving;
 }
 
 bool Regions::is_leaving(DiskRef ref) const {
   const std::lock_guard lock(mutex_);
-  return place(ref) != nullptr && regions_[ref.region].loses(*place(ref));
+  if (place(ref) == nullptr) return false;
+  bool any = false;
+  for_each_fragment(ref, [&](Block at) { any |= regions_[at.region].loses(place_at(at)); });
+  return any;
 }
 
 void Regions::make_ready(uint32_t number) {
@@ -559,16 +672,22 @@ std::string Regions::audit() const {
   uint64_t live = 0;
   uint64_t bytes = 0;
   uint32_t in_memory = 0;
+  std::map<uint32_t, uint64_t> bytes_of_split;
   for (const Region& region : regions_) {
     uint32_t of_region = 0;
     for (const Place& place : region.places) {
       if (!place.live()) continue;
       ++of_region;
       bytes += place.length;
+      if (place.split == 0) ++live;
+      if (place.split != 0) bytes_of_split[place.split] += place.length;
     }
     if (of_region != region.live) return "a region's blocks are miscounted";
-    live += of_region;
     in_memory += region.memory == nullptr ? 0 : 1;
+  }
+  for (const auto& [split, found] : bytes_of_split) {
+    if (found != splits_.at(split).length) return "a split block lacks a fragment";
+    ++live;
   }
   if (in_memory != num_write_buffers_) return "regions in memory are miscounted";
   if (live != usage_.blocks || bytes != usage_.bytes) return "blocks on disk are miscounted";

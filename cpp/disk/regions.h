@@ -1,6 +1,6 @@
 // The Regions class manages one disk of the SSD tier (disks.h). The disk's file is divided into
 // regions of equal size. When the disk is full, some blocks are evicted from a region, and new
-// blocks fill the gaps (reuse_order.h).
+// blocks fill the gaps (reuse_order.h). A large block may lie in several gaps (split_blocks.h).
 //
 // Each region of the file cycles through these states:
 //   1. Ready: its free space can take new blocks.
@@ -41,7 +41,7 @@
 #include "disk/disk_file.h"
 #include "disk/disk_queue.h"
 #include "disk/journal_keys.h"
-#include "disk/reuse_order.h"
+#include "disk/split_blocks.h"
 #include "values/types.h"
 
 namespace kvstore {
@@ -68,6 +68,10 @@ struct DiskRef {
 };
 
 struct DiskFound {
+  // A split block has this offset. Regions::fragments_of() says where its bytes are.
+  static constexpr uint32_t kSplit = UINT32_MAX;
+  bool is_split() const { return offset == kSplit; }
+
   DiskRef ref;
   uint32_t offset = 0;
   BlockRecord record;
@@ -132,6 +136,7 @@ class Regions {
   uint32_t number() const { return number_; }
   const std::string& folder() const { return folder_; }
   const DiskFile& file() const { return *file_; }
+  const SplitRule& rule() const { return rule_; }
 
   // ---- write
   struct Room {
@@ -141,10 +146,10 @@ class Regions {
   };
   // Reserves space for a block in a write buffer. `may_begin` allows the call to start a new
   // buffer. On failure, it returns nullopt, and `*later` says whether to retry.
-  // REQUIRES: the block is no larger than a region.
+  // REQUIRES: the block is no larger than rule().block_max().
   std::optional<Room> reserve(uint64_t length, uint32_t stream, bool may_begin, bool* later);
   // Makes a reserved block readable. If memory runs out, it aborts the block and returns false.
-  bool commit(DiskRef ref, const BlockRecord& record);
+  bool commit(DiskRef ref, BlockRecord record);
   void abort(DiskRef ref);
   // Returns how much the disk can still store without evicting, or 0 while it is offline.
   uint64_t free_bytes() const;
@@ -169,6 +174,8 @@ class Regions {
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
   // Returns a block's metadata. If `space` is not null, the block must be in that namespace.
   std::optional<DiskFound> find(DiskRef ref, const std::string* space) const;
+  // Returns the places and lengths of a block's fragments in order, or nothing if it is gone.
+  std::vector<DiskFound> fragments_of(DiskRef ref) const;
   // Updates the block's last-access time and replication factor, and returns the old values.
   // Neither value ever decreases.
   RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas);
@@ -178,12 +185,13 @@ class Regions {
   // Sets whether the node should pin this block again after a restart. Call
   // journal_changed_metadata() afterwards to save the change. A pin cancels a pending eviction.
   void set_kept(DiskRef ref, bool kept);
-  // A Source says where to read a block from. Both fields are empty if the block is unreadable.
+  // A Source says where to read a whole block or a fragment from. It is empty if that is unreadable.
   struct Source {
     // If the block is still in a write buffer, `memory` points to that buffer.
     std::shared_ptr<DiskMemory> memory;
     // If the block is on disk, `offset` says where the block's region starts in the file.
     std::optional<uint64_t> offset;
+    uint64_t in_buffer = 0;  // The block starts at this offset of `memory`.
   };
   Source source_of(const DiskFound& block) const;
   using Requests = std::vector<DiskRequest>;
@@ -256,7 +264,8 @@ class Regions {
   // Restores blocks from the journal entries in `lines`. No data moves on disk, even if the region
   // size has changed. Several threads may call restore() at once.
   void restore(const RegionLines& lines, const Space& space, const Know& know);
-  void end_restore();
+  // Restores the split blocks, whose fragments may come from different calls of restore().
+  void end_restore(const Know& know);
 
   // ---- maintenance and statistics
   void wake();
@@ -266,6 +275,7 @@ class Regions {
   std::string audit() const;
 
  private:
+  using Block = ReuseOrder::Block;
   using Place = DiskPlace;
   using Region = DiskRegion;
   using State = DiskRegion::State;
@@ -306,7 +316,10 @@ class Regions {
   std::optional<Room> take_room(uint32_t number, uint64_t length);
   // Returns the on-disk size of the smallest block that was added recently.
   uint64_t smallest_block() const;
-  bool begin_region(uint32_t stream, uint64_t block_bytes);
+  std::optional<Room> reserve_in_ready(uint32_t stream, uint64_t length);
+  Region::Gaps ready_gaps(size_t index, uint64_t block_bytes);
+  uint32_t open_region(Region::Gaps gaps, std::shared_ptr<DiskMemory> memory, uint64_t block_bytes);
+  void end_reservation(DiskRef ref, Requests* out);
   void set_aside(uint32_t stream, Requests* out);
   void end_region(uint32_t stream, Requests* out);
   void end_place(uint32_t number, Requests* out);
@@ -316,7 +329,26 @@ class Regions {
   void keep(uint32_t number, uint64_t block_bytes);
   void set_room(uint32_t number, uint64_t bytes);
   bool has_room_ahead() const;
+  std::optional<uint32_t> choose_region(ReuseOrder::Request request);
+  void evict_victims(uint32_t number);
   const Place* place(DiskRef ref) const;
+  Place& place_at(Block at) { return regions_[at.region].places[at.position]; }
+  const Place& place_at(Block at) const { return regions_[at.region].places[at.position]; }
+  DiskRef ref_of(Block at) const {
+    return {place_at(at).generation, at.region, at.position, number_};
+  }
+  Block first_fragment(Block at) const;
+  uint64_t block_length(const Place& place) const;
+  // Calls visit(Block) for each fragment of a live or reserved block, or once for a whole block.
+  void for_each_fragment(DiskRef ref, auto&& visit) const {
+    const Block given{ref.region, ref.position};
+    if (place_at(given).split == 0) return visit(given);
+    for (const auto& fragment : splits_.at(place_at(given).split).fragments) visit(fragment.at);
+  }
+  // The next three methods are defined in regions_split.cc.
+  std::optional<Room> reserve_split(uint64_t length);
+  uint64_t ready_bytes() const;
+  uint64_t room_for_splits() const;
   void turn_off(const std::string& why, int error = 0);
   void turn_on();
   // The following methods are defined in regions_journal.cc. REQUIRES: mutex_ is held.
@@ -336,6 +368,7 @@ class Regions {
   // Returns when the disk last made progress on its pending I/O, or kNever if no I/O is pending.
   Nanos silent_since() const;
   void restore_region(uint32_t number, const RegionTable& table);
+  void restore_splits(const Know& know);
 
   const uint32_t number_;
   const std::string folder_;
@@ -343,11 +376,14 @@ class Regions {
   const std::shared_ptr<Alive> alive_;
   const std::shared_ptr<DisksCommon> common_;
   const bool journal_;
+  const SplitRule rule_{file_->region_bytes(), file_->num_regions()};
   std::atomic<bool> on_{true};
   std::atomic<Stamp> next_victim_{0};
   // `distrust_` rises with each wrong checksum, and falls with each right one. It is written under
-  // mutex_, and read without it. A *spell* of damage lasts until it is zero again.
+  // mutex_, and read without it.
   std::atomic<unsigned> distrust_{0};
+  // A *spell* is a period in which distrust_ is above zero. `spell_` numbers these periods, and
+  // `regions_in_spell_` counts the regions in which a checksum has failed during the latest one.
   uint64_t spell_ = 0;
   unsigned regions_in_spell_ = 0;
   bool given_up_ = false;
@@ -358,6 +394,7 @@ class Regions {
   // mutex_ guards the members below.
   std::vector<Region> regions_;
   ReuseOrder order_{regions_, file_->region_bytes()};
+  SplitBlocks splits_;
   std::deque<uint32_t> ready_;
   // `leaving_` is a queue of the regions that have blocks to drop. Regions with write errors come
   // first.
@@ -376,8 +413,11 @@ class Regions {
   // first. It is used to estimate how much free space is usable.
   std::array<uint64_t, 2> smallest_{UINT64_MAX, UINT64_MAX};
   // `waiting_bytes_` is the size of a block that is waiting for space. The next eviction tries to
-  // free that many contiguous bytes.
+  // free a gap that it can use.
   uint64_t waiting_bytes_ = 0;
+  uint64_t split_bytes_ = 0;  // This is the size of the latest block that had to be split.
+  // While that block waits for evictions, the ready regions need this much room. Otherwise it is 0.
+  uint64_t wanted_room_ = 0;
   // This flag is set when the first new block arrives. Eviction does not start before then.
   bool is_in_use_ = false;
   // `is_packing_` is true while a region is being compacted. Only one is compacted at a time,

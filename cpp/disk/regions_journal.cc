@@ -43,7 +43,8 @@ void remap_to_new_regions(uint64_t begin, RegionTable table, uint64_t to_bytes,
     RegionTable& into = (*cut)[static_cast<uint32_t>(at / to_bytes)];
     into.generation = std::max(into.generation, table.generation);
     into.lines.push_back({static_cast<uint32_t>(into.lines.size()),
-                          static_cast<uint32_t>(at % to_bytes), std::move(line.record)});
+                          static_cast<uint32_t>(at % to_bytes), std::move(line.record),
+                          line.fragment});
   }
 }
 
@@ -51,7 +52,11 @@ void remap_to_new_regions(uint64_t begin, RegionTable table, uint64_t to_bytes,
 
 // Writes the list of a disk region's blocks to the journal.
 void Regions::note_region(uint32_t number) {
-  const RegionTable table = regions_[number].table();
+  RegionTable table = regions_[number].table();
+  for (RegionTable::Line& line : table.lines) {
+    if (const uint32_t split = place_at({number, line.position}).split)
+      line.fragment = splits_.describe(split, {number, line.position});
+  }
   regions_[number].has_spared = false;
   if (table.lines.empty()) return delete_region_entries(number);
   note_change(journal_key('r', number), table.encode(), false);
@@ -88,23 +93,18 @@ void Regions::delete_region_entries(uint32_t number) {
     note_change(journal_key(letter, number), std::nullopt, true);
 }
 
-// Starts evicting blocks from a disk region. Eviction has three steps:
+// Starts evicting a disk region's blocks whose fate is kLeaving. Eviction has three steps:
 // 1. This function deletes the blocks from the journal, so that a restart cannot bring them back.
 // 2. Once the journal is synced, leaving() returns the blocks for the caller to erase.
 // 3. make_ready() frees their space.
 void Regions::begin_leaving(uint32_t number) {
   Region& region = regions_[number];
-  // The end of a large clear empties hundreds of regions at once. Scanning them all would stall
-  // reads for 50 ms (the `pauses` benchmark).
-  for (size_t i = 0; region.live > 0 && i < region.places.size(); ++i) {
-    Place& place = region.places[i];
-    if (place.fate == Place::Fate::kVictim) place.fate = Place::Fate::kLeaving;
-  }
   note_region(number);
   if (!changes_.empty()) deletion_transaction_ = taken_ + 1;
   leaving_.push_back(number);
   order_.withdraw(number);
-  set_room(number, file_->region_bytes() - region.retained_bytes());
+  set_room(number, file_->region_bytes() - region.bytes_of(Place::Fate::kRetained) -
+                       region.bytes_of(Place::Fate::kVictim));
   region.state = State::kLeaving;
   region.forgotten_by = deletion_transaction_;
   common_->want_work();
@@ -259,7 +259,7 @@ void Regions::restore(const RegionLines& lines, const Space& space, const Know& 
     restore_region(region, found);
     for (const RegionTable::Line& line : found.lines) {
       const DiskRef ref{found.generation, region, line.position, number_};
-      if (!know(ref, line.record)) erase(ref);
+      if (!line.is_fragment() && !know(ref, line.record)) erase(ref);
     }
   };
   std::map<uint32_t, RegionTable> resized;
@@ -309,15 +309,22 @@ void Regions::restore_region(uint32_t number, const RegionTable& table) {
   const std::lock_guard lock(mutex_);
   set_room(number, 0);
   regions_[number] = std::move(region);
-  for (const RegionTable::Line& line : table.lines) order_.add({number, line.position});
+  for (const RegionTable::Line& line : table.lines) {
+    order_.add({number, line.position});
+    if (line.is_fragment()) {
+      place_at({number, line.position}).split = splits_.restore(number, line);
+    } else {
+      ++usage_.blocks;
+    }
+  }
   --num_unused_;
-  usage_.blocks += table.lines.size();
   usage_.bytes += bytes;
   if (previous_layout_.differs) note_region(number);
   keep(number, smallest);
 }
 
-void Regions::end_restore() {
+void Regions::end_restore(const Know& know) {
+  restore_splits(know);
   const std::lock_guard lock(mutex_);
   std::erase_if(ready_, [&](uint32_t number) { return regions_[number].state != State::kReady; });
 }

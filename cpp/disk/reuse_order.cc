@@ -128,8 +128,13 @@ void ReuseOrder::make_victim(Block block) {
   add_reclaimable(block.region, place.disk_bytes());
 }
 
-void ReuseOrder::erase(Block block) {
+void ReuseOrder::begin_eviction(Block block) {
   if (place_of(block).fate == Fate::kRetained) make_victim(block);
+  place_of(block).fate = Fate::kLeaving;
+}
+
+void ReuseOrder::erase(Block block) {
+  begin_eviction(block);
   place_of(block).fate = Fate::kGone;
 }
 

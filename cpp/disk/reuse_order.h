@@ -35,10 +35,12 @@ class ReuseOrder {
   // ---- The disk reports its changes through these methods, none of which throws.
   struct Block {
     uint32_t region = 0, position = 0;
+    bool operator==(const Block&) const = default;
   };
   void add(Block block);
   // Cancels any pending eviction of the block, and updates its last-access time and EvictionClass.
   void retain(Block block, Stamp used, EvictionClass eviction_class);
+  void begin_eviction(Block block);
   void erase(Block block);
   // Allows choose() to pick this disk region for new blocks. `reclaimable_bytes` is the space in
   // the region that is free or marked for eviction.

@@ -71,7 +71,7 @@ Tier::Room SsdTier::reserve(uint64_t length, const Namespace& space, bool caller
 }
 
 bool SsdTier::commit(TierRef ref, BlockRecord record) {
-  return disk_of(ref).commit(to_disk(ref), record);
+  return disk_of(ref).commit(to_disk(ref), std::move(record));
 }
 
 void SsdTier::abort(TierRef ref) { disk_of(ref).abort(to_disk(ref)); }
@@ -224,23 +224,28 @@ std::vector<Disks::Restoring> SsdTier::begin_restore(
   return outcomes;
 }
 
-void SsdTier::restore(Blocks& blocks, size_t disk, const RegionLines& lines) {
-  std::vector<TierRef> pins;
+// Returns a callback, for one thread, that adds restored blocks to the index and notes their pins.
+Regions::Know SsdTier::indexer(Blocks& blocks) {
   // The previous block's namespace is cached, because looking one up takes a lock.
   const Namespace* space = nullptr;
-  const auto know = [&](DiskRef ref, const BlockRecord& record) {
+  return [this, &blocks, space](DiskRef ref, const BlockRecord& record) mutable {
     if (space == nullptr || &space->digest != record.space)
       space = blocks.namespaces.find(*record.space);
-    if (record.kept) pins.push_back(to_tier(ref));
+    if (record.kept) {
+      const std::lock_guard lock(pins_mutex_);
+      pins_.push_back(to_tier(ref));
+    }
     return blocks.tier_index.restore(to_tier(ref), record, *space);
   };
-  disks_->disk(disk).restore(lines, opener_of_namespaces(blocks), know);
-  const std::lock_guard lock(pins_mutex_);
-  pins_.insert(pins_.end(), pins.begin(), pins.end());
+}
+
+void SsdTier::restore(Blocks& blocks, size_t disk, const RegionLines& lines) {
+  disks_->disk(disk).restore(lines, opener_of_namespaces(blocks), indexer(blocks));
 }
 
 void SsdTier::end_restore(Blocks& blocks, Promoter& promoter) {
-  for (size_t disk = 0; disk < disks_->size(); ++disk) disks_->disk(disk).end_restore();
+  for (size_t disk = 0; disk < disks_->size(); ++disk)
+    disks_->disk(disk).end_restore(indexer(blocks));
   for (const auto& [digest, value] : std::exchange(labels_, {})) {
     Namespace* const space = blocks.namespaces.find(digest);
     if (space == nullptr) continue;
@@ -299,7 +304,6 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
   const Stamp now = make_stamp(blocks.clock.next(monotonic_now()), 0);
   // Each tuple holds a block's last-access time, its entry, and the bytes that it needs on disk.
   std::vector<std::tuple<Stamp, EntryRef, uint64_t>> by_age;
-  const uint64_t region_bytes = disks_->region_bytes();
   blocks.stripes.for_each([&](const LockedStripe& stripe) {
     stripe->for_each_live([&](uint32_t id, const Entry& entry) {
       if (entry.has(Entry::kKept)) blocks.order.touch(stripe, id, now, false);
@@ -309,17 +313,18 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
       // is not evicted in favour of older blocks.
       blocks.tier_index.touch(stripe, blocks.stripes.name(entry.key, space), stamp,
                               stripe->replicas[id]);
-      const uint64_t length = std::max(kDiskAlign, disk_aligned(stripe->header(id).length));
-      if (length <= region_bytes && (!pool_is_kept || entry.has(Entry::kKept)))
-        by_age.emplace_back(stamp, stripe->ref(id), region_bytes / (region_bytes / length));
+      const auto bytes = disks_->room_for(stripe->header(id).length);
+      if (bytes && (!pool_is_kept || entry.has(Entry::kKept)))
+        by_age.emplace_back(stamp, stripe->ref(id), *bytes);
     });
   });
   std::ranges::sort(by_age, std::greater());
-  // Save the newest blocks first, and stop when they fill the SSD. Further writes would overwrite
+  // Save the newest blocks first, as far as they fit on the SSD. Further writes would overwrite
   // what we have just saved.
   uint64_t room = disks_->bytes_to_save();
   for (const auto& [stamp, ref, bytes] : by_age) {
-    if (bytes > room || monotonic_now() >= deadline) break;
+    if (monotonic_now() >= deadline) break;
+    if (bytes > room) continue;
     room -= bytes;
     while (monotonic_now() < deadline && disks_->on() && !blocks.evictor.write_back(ref))
       std::this_thread::sleep_for(std::chrono::milliseconds(1));

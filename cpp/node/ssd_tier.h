@@ -73,6 +73,7 @@ class SsdTier final : public Tier {
  private:
   Regions& disk_of(TierRef ref) const;
   void evict(TierIndex& index, const Regions::Leaving& leaving);
+  Regions::Know indexer(Blocks& blocks);
   void restore_pins();
   void stop_thread();
 

@@ -47,7 +47,8 @@ py::object read_region(const std::string& bytes) {
     const auto* const key = reinterpret_cast<const char*>(record.key.bytes.data());
     blocks.append(py::make_tuple(line.position, line.offset, py::bytes(key, kKeyBytes),
                                  py::bytes(*record.space), record.version, record.length,
-                                 py::bytes(record.text)));
+                                 py::bytes(record.text), line.fragment.id,
+                                 line.fragment.block_length));
   }
   return py::make_tuple(table.generation, blocks);
 }

@@ -60,15 +60,19 @@ def _count(journal: dict[bytes, bytes]) -> dict[str, Any]:
     """Returns how many blocks of each namespace could be restored from this SSD journal."""
     blocks: Counter[str] = Counter()
     payload: Counter[str] = Counter()
+    found_of_split: Counter[int] = Counter()
     versions = {key[1:]: int(value, 16) for key, value in journal.items() if key[:1] == b"v"}
     tables = {key: _core.read_region(value) for key, value in journal.items() if key[:1] == b"r"}
     for key, table in tables.items():
         generation, lines = table or (0, [])
-        for position, _, _, namespace, version, length, _ in lines:
+        for position, _, _, namespace, version, length, _, split, whole in lines:
             removed = journal.get(b"x" + key[1:] + position.to_bytes(4, "big"), b"0")
-            if int(removed, 16) != generation and version >= versions.get(namespace, 1):
+            if int(removed, 16) == generation or version < versions.get(namespace, 1):
+                continue
+            found_of_split[split] += length
+            if not split or found_of_split[split] == whole:
                 blocks[namespace.hex()] += 1
-                payload[namespace.hex()] += length
+                payload[namespace.hex()] += whole if split else length
     return {
         "regions": len(tables),
         "damaged_regions": sum(table is None for table in tables.values()),

@@ -150,7 +150,7 @@ def test_an_ssd_that_takes_no_block(pool):
     store, numbers = pool.store(spec=NAMED), itertools.count()
 
     def traffic():
-        assert store.put([str(next(numbers))], [bytes(8 * MIB)]).ok
+        assert store.put([str(next(numbers))], [bytes(12 * MIB)]).ok
 
     expect(pool.master.address, ("ssd_not_kept", node.address), traffic=traffic)
 

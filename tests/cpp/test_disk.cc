@@ -482,7 +482,7 @@ TEST_CASE("a block that is removed after its compaction has failed stays removed
     tiers.length = 300 << 10;
     for (uint32_t number = 1000; !faults->writes_fail; ++number) {
       REQUIRE(number < 2000);
-      for (uint32_t used = 0; used < kSmall; used += 4)
+      for (uint32_t used = 0; used < kSmall; used += 2)
         tiers.store->apply(KeyOperation::kTouch, keys_of(used, 1));
       tiers.put(number);
     }
@@ -492,6 +492,54 @@ TEST_CASE("a block that is removed after its compaction has failed stays removed
   Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
   REQUIRE(tiers.restore(table) == Disks::Restored::kKept);
   CHECK(tiers.count(0, kSmall) == 0);
+}
+
+TEST_CASE("a split block is read from its buffer, and a failed write loses all of it") {
+  const DiskFolder folder;
+  const auto faults = std::make_shared<DiskFaults>();
+  Tiers tiers(open_disks(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults)));
+  Disks& ssd = *tiers.node->ssd();
+  const std::vector<uint8_t> bytes = payload(0, 1, tiers.length = 2'500'000);
+  faults->hangs = true;
+  for (const uint32_t number : {0U, 1U}) REQUIRE(tiers.put(number) == Status::kOk);
+  std::vector<LentBlock> lent;
+  tiers.node->blocks().replicas.lend(key_of(0), 0, &lent);
+  bool is_right = false;
+  tiers.node->promoter().read({&lent.at(0).demoted.value(), 1}, kNever,
+                              [&](size_t, auto read, const auto& parts) {
+                                is_right = std::ranges::equal(read, bytes) && parts.size() == 3;
+                              });
+  CHECK(is_right);
+  std::vector<DiskRequest> writes;
+  {
+    const std::lock_guard lock(faults->mutex);
+    writes.swap(faults->waiting);
+  }
+  faults->hangs = false;
+  REQUIRE(writes.size() == 3);
+  for (size_t i = 0; i < writes.size(); ++i) writes[i].done(i == 1 ? EIO : 0);
+  CHECK(wait_until([&] { return ssd.on() && ssd.usage().bytes == 0; }));
+  CHECK(tiers.get(0) == Status::kMiss);
+  CHECK(tiers.node->audit() == "");
+}
+
+TEST_CASE("split blocks stay right while threads put, get and remove them") {
+  const DiskFolder folder;
+  Tiers tiers(open_disks(folder, kDiskBytes));
+  tiers.length = 600'001;
+  const auto work = [&](unsigned seed) {
+    std::mt19937 random(seed);
+    for (int turn = 0; turn < 60; ++turn) {
+      tiers.put(random() % 60);
+      tiers.get(random() % 60);
+      if (turn % 4 == 0) tiers.store->apply(KeyOperation::kRemove, keys_of(random() % 60, 1));
+    }
+  };
+  { const std::jthread one(work, 1), two(work, 2), three(work, 3); }
+  tiers.save();
+  CHECK(tiers.node->ssd()->usage().blocks > 15);  // Only one whole block would fit into a region.
+  CHECK(tiers.node->blocks().table.counters().corrupt.load() == 0);
+  CHECK(tiers.node->audit() == "");
 }
 
 TEST_CASE("the journal names no region that could not be made durable") {
@@ -580,12 +628,16 @@ TEST_CASE("a damaged table of a region is no table") {
   table.generation = 7;
   for (uint32_t i = 0; i < 20; ++i)
     table.lines.push_back({i, i * 4096, {key_of(i), &space, 1, 100 + i, 64, {i, i + 1}, "text"}});
+  table.lines[5].fragment = {7, 8192, 1 << 20};
   const std::string bytes = table.encode();
   RegionTable again;
   REQUIRE(again.decode(bytes));
   CHECK(again.generation == 7);
   CHECK(again.lines[3].record.key == key_of(3));
   CHECK(*again.lines[3].record.space == space);
+  CHECK(again.lines[3].record.version == 1);
+  CHECK(again.lines[3].record.checksums.content_id == 4);
+  CHECK(again.lines[5].fragment.start == 8192);
   CHECK(again.encode() == bytes);
   for (size_t at = 0; at < bytes.size(); ++at) {
     std::string damaged = bytes;

@@ -77,15 +77,18 @@ def test_small_and_large_blocks_share_a_disk_by_their_age(opened):
         store.audit()
 
 
-def test_small_blocks_in_use_are_packed_to_make_room_for_large_ones(opened):
-    first, large, length = names(480), names(50, 1000), 300 << 10
+@pytest.mark.parametrize(("step", "are_packed"), [(2, True), (4, False)])
+def test_large_blocks_find_room_between_small_blocks_in_use(opened, step, are_packed):
+    """Wide gaps take a large block's fragments, and narrow ones are closed by a compaction."""
+    used, large, length = names(480)[::step], names(12 * step, 1000), 300 << 10
     with opened() as store:
-        put(store, first)
-        churn(store, first[::4], large, length)
-        assert held(store, first[::4]) == first[::4]
+        put(store, names(480))
+        churn(store, used, large, length)
+        assert (store.usage().ssd_read_bytes > 0) == are_packed
+        assert held(store, used) == used
         store.audit()
     with opened() as store:
-        assert held(store, first[::4]) == first[::4]
+        assert held(store, used) == used
         assert held(store, large, length) == large
 
 

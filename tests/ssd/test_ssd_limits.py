@@ -219,10 +219,10 @@ def test_a_full_disk_can_admit_only_what_is_put_a_second_time(opened: Open) -> N
 def test_blocks_too_large_for_the_disk_are_told(
     opened: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with opened() as store:
-        put(store, names(4), 2 * MIB)
+    with opened(dram="24MiB", ssd_capacity="16MiB") as store:
+        put(store, names(4), 12 * MIB)
         assert store.usage().ssd_refused >= 2
-        until(lambda: "blocks over 1 MiB are not kept" in caplog.text)
+        until(lambda: "blocks over 11 MiB are not kept" in caplog.text)
 
 
 def test_a_mistake_in_the_folders_destroys_nothing(opened: Open, tmp_path: Path) -> None:

@@ -229,7 +229,7 @@ def test_doctor_counts_page_tables_and_the_drivers_share(host):
     sizing = host.findings(512 * GIB, ranks=8)["sizing"]
     assert "costs 41 GiB of kernel memory: 1 GiB of page tables" in sizing.found
     assert (sizing.state, "needs 554 GiB, and 6 GiB are" in sizing.advice) == ("broken", True)
-    assert "1.3 GiB of bookkeeping, and 1.4 GiB for each TiB of SSD" in sizing.found
+    assert "1.3 GiB of bookkeeping, and 432 MiB for each TiB of SSD" in sizing.found
     host.reserve_huge_pages(free=4 * 512)
     # The estimate is for a 100 GiB pool.
     assert "200 MiB of page tables" in host.findings()["sizing"].found
