@@ -61,6 +61,20 @@ def test_a_pool_and_its_manifest_cost_what_the_formula_says(tmp_path, policy):
     assert_covers(sizing.dram_bookkeeping_bytes(shape, held) + plan, both, 2 * MIB)
 
 
+@pytest.mark.slow
+def test_a_block_on_ssd_costs_no_memory_for_its_checksums(tmp_path):
+    heaps, chains = [], 50
+    tiers = {"dram": 8 * MIB, "ssd": tmp_path / "ssd", "ssd_capacity": "512MiB", "policy": "lru"}
+    with NodeProcess(tmp_path, **tiers) as node:
+        for filled in (range(10), range(10, 10 + chains)):
+            with kvstore.connect(node.address, tiny_spec(), timeout_s=60) as store:
+                fill(store, filled)
+            node.stop()
+            node.start()  # The new process has no write buffers.
+            heaps.append(heap_bytes(node))
+    assert 50 < (heaps[1] - heaps[0]) / (chains * CHAIN_BLOCKS) <= 300
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("checksums", [160, 2])
 def test_a_full_ssd_costs_what_the_formula_says_through_restarts(tmp_path, checksums):

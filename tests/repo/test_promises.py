@@ -235,6 +235,8 @@ class TestMixedVersions:
             versioned_client.write(store)
             assert named.pin([versioned_client.PINNED], keep=True) == 1
             assert all(named.put([name], [block]).ok for name, block in fillers.items())
+            if not upgrade:  # The way back keeps blocks with several checksums only in the pool.
+                versioned_client.read(store)
             assert store.settle(30)
             held, in_dram = listed(), store.usage().slots
             assert 0 < in_dram < len(held) == versioned_client.BLOCKS + 4 + len(fillers)
@@ -246,6 +248,24 @@ class TestMixedVersions:
             assert store.usage().kept_blocks >= in_dram - 1
             versioned_client.read(store)
             assert_holds(named, fillers)
+
+    @pytest.mark.parametrize("version", [IN_CI])
+    def test_a_block_that_is_removed_after_a_rollback_stays_removed(self, released, tmp_path):
+        """The release cannot read the larger blocks, so it must forget them for good."""
+        sizes = {"plain": 5000, "two checksums": MIB + 3, "split": 5 * MIB}
+        options = {"ssd": str(tmp_path), **versioned_client.SSD}
+        with kvstore.open(versioned_client.NAMED, **options) as store:
+            assert store.put(list(sizes), [bytes(size) for size in sizes.values()]).ok
+        removes = f"""if True:
+            import kvstore, versioned_client
+            with kvstore.open(versioned_client.NAMED, **{options}) as store:
+                assert {{block.text for block in store.list()}} <= {{"plain"}}
+                assert store.get(["plain"], [bytearray(5000)]).ok
+                store.remove(["two checksums", "split"])
+        """
+        run(released, "-c", removes)
+        with kvstore.open(versioned_client.NAMED, **options) as store:
+            assert [block.text for block in store.list()] == ["plain"]
 
     @pytest.mark.parametrize("version", ["0.1.0", "0.2.0"])
     def test_an_old_clients_newest_prompt_outlives_the_older_ones(self, released, tmp_path):

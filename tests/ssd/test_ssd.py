@@ -165,15 +165,6 @@ def test_sizes_mix(reopen: Open) -> None:
     store.audit()
 
 
-def test_a_block_larger_than_a_region_stays_in_memory_alone(reopen: Open) -> None:
-    store = reopen()
-    put(store, ["large"], 3 * MIB)
-    assert held(store, ["large"], 3 * MIB)
-    put(store, names(600))
-    assert not store.exists(["large"])[0]
-    store.audit()
-
-
 @pytest.mark.deadline
 def test_a_block_that_finds_no_room_is_a_miss_at_once(reopen: Open) -> None:
     store = reopen()

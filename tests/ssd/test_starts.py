@@ -20,9 +20,11 @@ def test_a_restart_needs_little_more_heap_than_it_keeps(tmp_path):
             fill(store, range(chains))
         assert node.stop() == 0
         peak = peak_heap_bytes(node, node.start)
-        assert peak - empty <= 1.2 * (heap_bytes(node) - empty)
+        # The journals reach the restoring threads in six batches of 1 MiB.
+        batches = min(max(len(folders), _core.usable_cpus("")), 6) * MIB
+        assert peak - empty <= 1.2 * (heap_bytes(node) - empty) + batches
         # Check an absolute bound too, because a freed copy may stay resident and hide the peak.
-        assert peak - empty <= 1100 * chains * CHAIN_BLOCKS
+        assert peak - empty <= 250 * chains * CHAIN_BLOCKS + batches
         with kvstore.connect(node.address, tiny_spec(), timeout_s=30) as store:
             assert store.usage().ssd_blocks == chains * CHAIN_BLOCKS
             assert store.prefetch(chain_of(store, 0)) == CHAIN_BLOCKS
