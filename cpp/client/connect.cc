@@ -21,7 +21,7 @@ std::unique_ptr<TransportChoice> connect(ClientOptions options, unsigned copy_th
   auto copier = std::make_shared<Copier>(copy_threads);
   const bool is_known = session->handshake_done();
   std::unique_ptr<Transport> node, cluster;
-  if (!is_known || !session->master()) node = std::make_unique<NodeClient>(session, copier);
+  if (!is_known || !session->master()) node = std::make_unique<NodeClient>(session, copier, true);
   if (!is_known || session->master())
     cluster = std::make_unique<ClusterClient>(session, std::move(maintenance), copier);
   if (is_known) return std::make_unique<TransportChoice>(std::move(node ? node : cluster));

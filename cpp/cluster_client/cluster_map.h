@@ -20,9 +20,9 @@
 #include <unordered_map>
 #include <vector>
 
-#include "cluster_client/failure_history.h"
 #include "cluster_client/removal.h"
 #include "cluster_client/speeds.h"
+#include "node_client/failure_history.h"
 #include "node_client/node_client.h"
 #include "wire/wire_cluster.h"
 

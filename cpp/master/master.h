@@ -7,7 +7,6 @@
 //   eviction_planner.h  the adaptive eviction policy for a cluster
 //   tenancy.h           the tenants' usage and quotas
 //   namespaces.h        the namespaces' versions
-//   complaints.h        the problems that clients report about nodes
 //   leadership.h        whether this master leads
 //   service.h           the mapping from wire messages to calls of this class
 // Python (kvstore/master/) adds gRPC, etcd, the status page and the flags.
@@ -16,9 +15,9 @@
 // starts one thread, which computes the hit-ratio curve.
 #pragma once
 
+#include "hit_stats/complaints.h"
 #include "hit_stats/hit_stats.h"
 #include "master/calls.h"
-#include "master/complaints.h"
 #include "master/copy_scheduler.h"
 #include "master/eviction_planner.h"
 #include "master/holdings.h"

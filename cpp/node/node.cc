@@ -418,7 +418,19 @@ wire::Outcomes Node::total_outcomes() {
 
 wire::NodeHealth Node::health(Nanos now) {
   const int64_t busy_bytes = std::max<int64_t>(0, blocks_.table.busy_bytes());
-  return {outcomes_.advance(now), static_cast<uint64_t>(busy_bytes)};
+  const wire::Complaints lasting = complaints_.current(now);
+  return {.recent = outcomes_.advance(now),
+          .busy_bytes = static_cast<uint64_t>(busy_bytes),
+          .puts_failing = !lasting.failing_puts.empty(),
+          .loads_failing = !lasting.failing_loads.empty()};
+}
+
+// Whichever epochs a client names, its complaint to a node is about that node.
+void Node::add_complaints(const wire::Complaints& said, Nanos now) {
+  wire::Complaints own;
+  if (!said.failing_puts.empty()) own.failing_puts.push_back(0);
+  if (!said.failing_loads.empty()) own.failing_loads.push_back(0);
+  complaints_.add(own, now);
 }
 
 void Node::scrub_in_background() {

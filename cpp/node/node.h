@@ -7,6 +7,7 @@
 #pragma once
 
 #include "gpu/pool_pin.h"
+#include "hit_stats/complaints.h"
 #include "hit_stats/hit_stats.h"
 #include "memory/copier.h"
 #include "node/node_holdings.h"
@@ -78,6 +79,7 @@ class Node {
   NodeLoad load(Nanos now);
   // Returns the facts for the verdict that the node knows without a master.
   wire::NodeHealth health(Nanos now);
+  void add_complaints(const wire::Complaints& said, Nanos now);
   // Applies the leading master's choice of which blocks to keep and which to evict first.
   void apply(const wire::EvictionPlan& plan, Nanos now);
 
@@ -167,6 +169,7 @@ class Node {
   SharedCopies shared_copies_{pool_, segment_->bytes()};
   Promoter promoter_{*segment_, blocks_, late_slots_};
   Prefetcher prefetcher_{blocks_, segment_->bytes(), std::bind_front(&Node::prefetch, this)};
+  ClientComplaints complaints_;
   OutcomeWindow outcomes_{[this] { return total_outcomes(); }};
   SessionLimits limits_;
   Copier copier_;

@@ -265,6 +265,7 @@ bool LocalTransport::try_add_counters(const wire::ClientCounters& client_counter
   const Nanos now = monotonic_now();
   if (!node_->hit_stats().add_client_counters(*hit_stats_, client_counters, now)) return false;
   for (const wire::Prompt& prompt : client_counters.prompts) node_->planner().add(prompt, now);
+  node_->add_complaints(client_counters.complaints, now);
   return true;
 }
 

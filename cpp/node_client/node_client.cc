@@ -32,12 +32,30 @@ Status status_of(Io io) {
   return io == Io::kCancelled ? Status::kCancelled : Status::kUnavailable;
 }
 
-NodeClient::NodeClient(std::shared_ptr<NodeSession> session, std::shared_ptr<Copier> copier)
+NodeClient::NodeClient(std::shared_ptr<NodeSession> session, std::shared_ptr<Copier> copier,
+                       bool is_direct)
     : session_(std::move(session)),
       copier_(std::move(copier)),
       shm_path_(make_shm_path(*this)),
       network_path_(session_->options().path == PathKind::kUcx ? make_ucx_path(*this)
-                                                               : make_tcp_path(*this)) {}
+                                                               : make_tcp_path(*this)),
+      is_direct_(is_direct) {}
+
+PutOutcome NodeClient::noted(PutOutcome outcome) {
+  if (!is_direct_ || !failed_puts_.add(outcome.statuses)) return outcome;
+  wire::ClientCounters client_counters;
+  client_counters.complaints.failing_puts.push_back(0);
+  session_->queue_counters(std::move(client_counters), false);
+  return outcome;
+}
+
+GetOutcome NodeClient::noted(GetOutcome outcome) {
+  if (!is_direct_ || !failed_loads_.add(outcome.statuses, outcome.left_on_ssd)) return outcome;
+  wire::ClientCounters client_counters;
+  client_counters.complaints.failing_loads.push_back(0);
+  session_->queue_counters(std::move(client_counters), false);
+  return outcome;
+}
 
 DataPath::DataPath(NodeClient& client) : client_(client), session_(client.session()) {}
 
@@ -151,9 +169,9 @@ wire::Reserve NodeClient::reserve_message(const PutRequest& request, const CallL
 
 PutOutcome NodeClient::put(const PutRequest& request, const Memories& blocks,
                            const CallLimits& limits) {
-  if (gpu_of(blocks) == nullptr) return path().put(request, blocks, limits);
+  if (gpu_of(blocks) == nullptr) return noted(path().put(request, blocks, limits));
   return must_stage(blocks, {}) ? put_staged(*this, request, blocks, limits)
-                                : put_from_gpu(*this, request, blocks, limits);
+                                : noted(put_from_gpu(*this, request, blocks, limits));
 }
 
 // Blocks on a GPU may have to pass through a buffer in host memory. That buffer is small, because
@@ -493,7 +511,7 @@ GetOutcome NodeClient::read(LeaseBatch& leases, size_t first, const Memories& bl
     };
     return staged ? fill_staged(some, read) : read(some);
   };
-  return get_in_slices(copier_->window(), slicing, blocks, limits, fetch);
+  return noted(get_in_slices(copier_->window(), slicing, blocks, limits, fetch));
 }
 
 // The copy threads move the slices of shared memory and RDMA, so these need no further lanes.

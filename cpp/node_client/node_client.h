@@ -13,6 +13,7 @@
 
 #include "connection/exchange.h"
 #include "memory/copier.h"
+#include "node_client/failure_history.h"
 #include "node_client/session_pins.h"
 #include "transfer/slices.h"
 
@@ -91,7 +92,9 @@ std::unique_ptr<DataPath> make_ucx_path(NodeClient& client);
 
 class NodeClient final : public Transport, public std::enable_shared_from_this<NodeClient> {
  public:
-  NodeClient(std::shared_ptr<NodeSession> session, std::shared_ptr<Copier> copier);
+  // A client that uses the node without a master (`is_direct`) tells the node of lasting failures.
+  NodeClient(std::shared_ptr<NodeSession> session, std::shared_ptr<Copier> copier,
+             bool is_direct = false);
   ~NodeClient() override { session_->end(); }
 
   const char* name() const override {
@@ -131,7 +134,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
 
   GetOutcome get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
                  const CallLimits& limits) override {
-    return get(keys, blocks, range, limits, nullptr);
+    return noted(get(keys, blocks, range, limits, nullptr));
   }
   // If `near` is not null, the blocks pass through that node of this host (shared_reads.h).
   GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range, const CallLimits& limits,
@@ -224,6 +227,9 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   DataPath& shm_path() const { return *shm_path_; }
 
  private:
+  // These two methods record whether a call has failed, and return its outcome.
+  PutOutcome noted(PutOutcome outcome);
+  GetOutcome noted(GetOutcome outcome);
   DataPath& path_for(const Memories& blocks) const;
   bool must_stage(const Memories& blocks, ByteRange range);
   GetOutcome get_slice(KeySpan keys, const Memories& blocks, ByteRange range, bool staged,
@@ -249,6 +255,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   const std::shared_ptr<Copier> copier_;  // The clients of all nodes in a cluster share one copier.
   const std::unique_ptr<DataPath> shm_path_;
   const std::unique_ptr<DataPath> network_path_;
+  const bool is_direct_;
+  FailureHistory failed_puts_, failed_loads_;
   Loans loans_;
   // The client tags its time-limited pins with this random id, so that it can still release them
   // after reconnecting.

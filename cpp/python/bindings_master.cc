@@ -300,6 +300,8 @@ void add_outcomes(const wire::NodeHealth& health, py::dict* fields) {
                py::arg("dropped") = recent.dropped, py::arg("demoted") = recent.demoted,
                py::arg("not_demoted") = recent.not_demoted, py::arg("corrupt") = recent.corrupt);
   (*fields)["busy_bytes"] = health.busy_bytes;
+  (*fields)["puts_failing"] = health.puts_failing;
+  (*fields)["loads_failing"] = health.loads_failing;
 }
 
 void bind_master(py::module_& m) {

@@ -29,7 +29,11 @@ struct NodeHealth {
   // The node repeats the leader's Reported::blocks_to_repair for the standby masters.
   uint64_t blocks_to_repair = 0;
   uint8_t leaders = 0;  // This many of the node's masters claim to lead.
-  void fields(auto& c) { c(recent)(busy_bytes)(blocks_to_repair)(leaders); }
+  // Clients that use the node without a master have reported lasting failures.
+  bool puts_failing = false, loads_failing = false;
+  void fields(auto& c) {
+    c(recent)(busy_bytes)(blocks_to_repair)(leaders)(puts_failing)(loads_failing);
+  }
 };
 
 }  // namespace kvstore::wire

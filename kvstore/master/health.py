@@ -55,8 +55,8 @@ class HealthWatch:
             node["version"] = node["release"] or version_of_wire(node["wire"])
             node["unreachable"] = node["epoch"] in unreachable
             node["blocks_removals"] = node["epoch"] in blocking
-            node["puts_failing"] = node["epoch"] in failing_puts
-            node["loads_failing"] = node["epoch"] in failing_loads
+            node["puts_failing"] |= node["epoch"] in failing_puts
+            node["loads_failing"] |= node["epoch"] in failing_loads
             # A node that has joined over gRPC may never report all of its blocks.
             node["restoring"] = node["restoring"] and node["wire"] > 0
         return nodes

@@ -129,6 +129,28 @@ def test_a_standalone_node_is_judged_by_its_puts_too(tmp_path):
         expect(node.address, traffic=traffic)
 
 
+@pytest.mark.parametrize("cause", ["puts_failing", "loads_failing"])
+def test_a_standalone_node_hears_of_its_clients_failures(tmp_path, cause):
+    with (
+        NodeProcess(tmp_path, dram=64 * MIB) as node,
+        Relay(node.address) as relay,
+        kvstore.connect(relay.address, SPEC, transport="tcp", timeout_s=10) as store,
+    ):
+        chains = itertools.count(1)
+        put(store, 0)
+        expect(node.address)
+
+        def traffic():
+            if cause == "puts_failing":
+                relay.cut_after(BLOCK_BYTES // 2)
+                store.put(keys_of(store, chain := next(chains), 2), bytes_of(chain, 2))
+            else:
+                relay.flip("down", BLOCK_BYTES // 2)
+                store.get(keys_of(store, 0), bytes_of(1))
+
+        expect(node.address, (cause, node.address), traffic=traffic)
+
+
 def test_loads_that_leave_their_blocks_on_ssd_fail_although_they_only_miss(pool):
     """Leases leave the node no room into which it could read the block."""
     node = pool.node("", 16, ssd=str(pool.folder / "ssd"), ssd_capacity="256MiB")

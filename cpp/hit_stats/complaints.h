@@ -1,5 +1,5 @@
 // ClientComplaints collects the problems that clients have recently reported: unreachable nodes,
-// nodes at which puts or loads fail, and failed attempts to remove blocks. The master only shows these
+// nodes at which puts or loads fail, and failed attempts to remove blocks. A master or node only shows these
 // to operators, and never acts on them.
 // All methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once
