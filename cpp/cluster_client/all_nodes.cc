@@ -98,6 +98,11 @@ Removed AllNodes::apply(Removal::Kind kind, KeyOperation operation, KeySpan keys
     if (applied.results.size() != keys.size()) uncertain += applied.count;
     for (size_t i = 0; applied.results.size() == keys.size() && i < keys.size(); ++i)
       removed.results[i] |= applied.results[i];
+    if (applied.soft_ttls_ns.size() == keys.size()) {
+      removed.soft_ttls_ns.resize(keys.size());
+      for (size_t i = 0; i < keys.size(); ++i)
+        removed.soft_ttls_ns[i] = std::max(removed.soft_ttls_ns[i], applied.soft_ttls_ns[i]);
+    }
     return {applied.lasts ? Answer::kApplied : Answer::kMayNotLast, applied.member_records};
   });
   for (const uint8_t result : removed.results) removed.count += result & wire::Applied::kDone;

@@ -10,7 +10,7 @@ constexpr uint64_t kStealAgeRatio = 2;
 }  // namespace
 
 std::optional<LockedEntry> Victims::next(const Query& query) {
-  if (query.size_class) return oldest(*query.size_class, query.limit);
+  if (query.size_class || query.any_size) return oldest(query.size_class, query.limit);
   if (planned_.is_active(clock_.current())) {
     if (auto found = next_from_plan(query); found || query.spares_retained) return found;
   }
@@ -36,8 +36,18 @@ std::optional<LockedEntry> Victims::next_from_plan(const Query& query) {
   return planned_.next_to_evict_first(query.tenant);
 }
 
-std::optional<LockedEntry> Victims::oldest(SizeClass size_class, Stamp limit) {
+SizeClass Victims::oldest_class(Stamp limit) const {
+  std::pair<Stamp, SizeClass> best{kNoStamp, kLargeClass};
+  for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
+    if (order_.has_blocks(size_class))
+      best = std::min(best, std::pair(order_.first_of(size_class, limit).stamp, size_class));
+  }
+  return best.second;
+}
+
+std::optional<LockedEntry> Victims::oldest(std::optional<SizeClass> only, Stamp limit) {
   while (true) {
+    const SizeClass size_class = only ? *only : oldest_class(limit);
     const EvictionOrder::Victim victim = order_.first_of(size_class, limit);
     if (victim.stamp >= limit) return std::nullopt;
     LockedStripe stripe = stripes_.lock_number(victim.stripe);

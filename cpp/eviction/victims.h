@@ -19,7 +19,7 @@ class Victims {
         planned_(planned) {}
 
   // A Query says which blocks may be evicted. Unless an eviction plan is active, the caller must
-  // set `tenant` or `size_class`.
+  // set `tenant`, `size_class` or `any_size`.
   struct Query {
     // Blocks accessed since this time are not evicted, except for those marked "evict first".
     Stamp limit = kNoStamp;
@@ -28,6 +28,7 @@ class Victims {
     // If true, never evict a block that the adaptive policy wants to keep. Background eviction sets
     // this flag as long as the node has enough free memory.
     bool spares_retained = false;
+    bool any_size = false;  // If true, the size classes compete by the age of their next victims.
   };
   // Returns the next block to evict, with its lock held. The block is neither leased nor pinned.
   std::optional<LockedEntry> next(const Query& query);
@@ -37,6 +38,10 @@ class Victims {
   // Returns whether the block is neither leased nor pinned, and was last accessed before `limit`.
   bool may_go(const LockedStripe& stripe, uint32_t id, Stamp limit) const {
     return !stripe->entry(id).busy() && order_.stamp_of(stripe, id) < limit;
+  }
+  // Returns whether may_go() would hold if the block had no soft pin.
+  bool may_go_last(const LockedStripe& stripe, uint32_t id, Stamp limit) const {
+    return stripe->entry(id).movable() && order_.stamp_of(stripe, id) < limit;
   }
 
   // ---- by quota
@@ -78,7 +83,8 @@ class Victims {
 
  private:
   std::optional<LockedEntry> next_from_plan(const Query& query);
-  std::optional<LockedEntry> oldest(SizeClass size_class, Stamp limit);
+  std::optional<LockedEntry> oldest(std::optional<SizeClass> only, Stamp limit);
+  SizeClass oldest_class(Stamp limit) const;
 
   const uint32_t num_frames_;
   const Stripes& stripes_;

@@ -65,7 +65,7 @@ class Blocks {
   Victims victims{segment_.num_frames(), stripes, clock, order, quotas, planned};
   EvictionHints hints{stripes, namespaces, clock, planned, tier_index};
   BlockTable table;
-  TimedPins timed_pins{table, segment_.bytes()};
+  TimedPins timed_pins{table};
   RegisteredPrefixes chains;
   Evictor evictor;
   Replicas replicas;

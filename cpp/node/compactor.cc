@@ -28,7 +28,7 @@ bool Compactor::free_frame(SizeClass size_class) {
   return false;
 }
 
-// Returns whether the blocks of one 2 MiB frame can be moved out. They must all be idle, and there
+// Returns whether the blocks of one 2 MiB frame can be moved out. They must all be movable, and there
 // must be enough free space elsewhere.
 bool Compactor::can_move(const std::vector<Pool::Occupant>& occupants, uint64_t hole_bytes) const {
   uint64_t outside = 0;
@@ -36,7 +36,7 @@ bool Compactor::can_move(const std::vector<Pool::Occupant>& occupants, uint64_t 
     if (occupant.entry == kNoEntry) return false;
     const auto [stripe, id] = stripes_.lock_entry(occupant.entry);
     const Entry& entry = stripe->entry(id);
-    if (!entry.live() || entry.slot != occupant.slot || entry.busy()) return false;
+    if (!entry.live() || entry.slot != occupant.slot || !entry.movable()) return false;
     const SlotHeader& header = stripe->header(id);
     // A large block can span several 2 MiB frames. It must move as a whole, so it needs extra free
     // space.
@@ -49,7 +49,7 @@ bool Compactor::can_move(const std::vector<Pool::Occupant>& occupants, uint64_t 
 bool Compactor::move(const Pool::Occupant& occupant, std::vector<SlotId>* left) {
   auto [stripe, id] = stripes_.lock_entry(occupant.entry);
   const Entry& entry = stripe->entry(id);
-  if (!entry.live() || entry.slot != occupant.slot || entry.busy()) return false;
+  if (!entry.live() || entry.slot != occupant.slot || !entry.movable()) return false;
   const uint64_t length = stripe->header(id).length;
   const Extents from = pool_.extents(entry.slot, length);
   const auto to = pool_.take_in(entry.size_class, length);
@@ -69,7 +69,7 @@ bool Compactor::move(const Pool::Occupant& occupant, std::vector<SlotId>* left) 
   });
   const bool live = entry.live();
   table_.release(stripe, id);
-  if (!live || entry.busy()) {
+  if (!live || !entry.movable()) {
     pool_.free(to->slot);
     return false;
   }

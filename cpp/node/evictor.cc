@@ -15,6 +15,9 @@ constexpr uint64_t kLowReserveDivisor = 4;
 constexpr Nanos kKeptAtLeast = 1'000 * kMillisecond;
 // A tenant that has used this share of its quota evicts its own blocks, however new they are.
 constexpr double kShareAtQuota = 0.9;
+// Soft pins give way while at most 1/16 of the pool is evictable. That share covers the reserve of
+// free slots, so refilling the reserve after a put does not evict the put's own blocks.
+constexpr auto kEvictableShare = static_cast<int64_t>(kReserveShare);
 
 }  // namespace
 
@@ -78,12 +81,15 @@ std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t l
 // Frees one block or one 2 MiB frame, to help make room for a new block. Returns false if nothing
 // can be freed, for example because all blocks are leased or pinned.
 bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
-  if (growing() || table_.num_evictable() == 0) return false;
+  const int64_t soft_bytes = table_.soft_pins().bytes();
+  if (growing() || (table_.num_evictable() == 0 && soft_bytes == 0)) return false;
   // Evicting is pointless if the new block cannot fit beside the leased and pinned blocks.
-  if (static_cast<int64_t>(shape_bytes(shape)) + table_.busy_bytes() >
+  if (static_cast<int64_t>(shape_bytes(shape)) + table_.busy_bytes() - soft_bytes >
       static_cast<int64_t>(pool_.capacity_bytes()))
     return false;
-  if (evict_over_quota(shape, limits) || evict_by_plan(shape, limits)) return true;
+  if (evict_over_quota(shape, limits) || evict_by_plan(shape, limits) ||
+      evict_around_soft_pins(shape, limits))
+    return true;
   const SizeClass own = shape.size_class;
   const Stamp own_oldest = victims_.oldest_of(own), other_oldest = victims_.oldest_except(own);
   const bool steal = victims_.is_much_older(other_oldest, own_oldest);
@@ -100,6 +106,13 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   // As a last resort, scan the pool for any 2 MiB frame whose blocks can all be evicted.
   for (uint32_t frame = 0; frame < pool_.num_frames(); ++frame) {
     if (evict_frame(frame, limits)) return true;
+  }
+  // If leases or other pins prevent defragmenting, a frame's soft pins go before their turn.
+  if (soft_bytes == 0 || limits.spares_soft_pins || limits.only_demotes) return false;
+  if (const Compacted compacted = compact_for(shape); compacted != Compacted::kStuck)
+    return compacted == Compacted::kFrameFreed;
+  for (uint32_t frame = 0; frame < pool_.num_frames(); ++frame) {
+    if (evict_frame(frame, limits, true)) return true;
   }
   return false;
 }
@@ -144,9 +157,52 @@ bool Evictor::evict_by_plan(const Shape& shape, const EvictionLimits& limits) {
   return evict_one({limits.stamp}, limits).has_value();
 }
 
+// A few soft pins can occupy every 2 MiB frame, so that none can be emptied for another size. While
+// there are any, this makes room by evicting the oldest block of any size and defragmenting the pool.
+bool Evictor::evict_around_soft_pins(const Shape& shape, const EvictionLimits& limits) {
+  if (!table_.soft_pins().any()) return false;
+  const Compacted compacted = compact_for(shape);
+  if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
+  return evict_one({.limit = limits.stamp, .any_size = true}, limits).has_value();
+}
+
+void Evictor::keep_room_for_new_blocks(const Tenant* tenant) {
+  const auto is_short = [&] {
+    if (tenant == nullptr)
+      return table_.evictable_bytes() * kEvictableShare <=
+             static_cast<int64_t>(pool_.capacity_bytes());
+    return (tenant->dram.bytes() - tenant->pinned.bytes()) * kEvictableShare <=
+           tenant->dram.bytes();
+  };
+  while (is_short()) {
+    if (!end_soft_pin(tenant, kNoStamp)) return;
+  }
+}
+
+bool Evictor::end_soft_pin(const Tenant* tenant, Stamp limit) {
+  const auto chooses = [&](const Namespace& space) {
+    return tenant == nullptr || space.tenant.load() == tenant;
+  };
+  return table_.end_oldest_soft_pin(chooses, limit);
+}
+
+std::optional<LockedEntry> Evictor::next_victim(const Victims::Query& query,
+                                                const EvictionLimits& limits) {
+  if (!table_.soft_pins().any()) return victims_.next(query);
+  keep_room_for_new_blocks(query.tenant);
+  // Only a query that covers all blocks of the pool or of a tenant shows that no other is left.
+  const bool covers_all = query.any_size || (query.tenant != nullptr && !query.spares_retained);
+  while (true) {
+    auto victim = victims_.next(query);
+    if (victim || !covers_all || limits.spares_soft_pins ||
+        !end_soft_pin(query.tenant, query.limit))
+      return victim;
+  }
+}
+
 std::optional<uint64_t> Evictor::evict_one(const Victims::Query& query,
                                            const EvictionLimits& limits) {
-  while (auto victim = victims_.next(query)) {
+  while (auto victim = next_victim(query, limits)) {
     const uint64_t length = victim->stripe->header(victim->id).length;
     const Outcome outcome = evict(victim->stripe, victim->id, limits);
     if (outcome == Outcome::kGone) return length;
@@ -176,8 +232,8 @@ bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
 
 // Evicts all blocks in one 2 MiB frame of the pool, and returns true on success. A first pass
 // checks that every block can be evicted.
-bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits) {
-  if (victims_.is_busy(frame)) return false;
+bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits, bool ends_soft_pins) {
+  if (!ends_soft_pins && victims_.is_busy(frame)) return false;
   const std::vector<Pool::Occupant> occupants = pool_.occupants(frame);
   for (const bool only_check : {true, false}) {
     for (const Pool::Occupant& occupant : occupants) {
@@ -185,9 +241,11 @@ bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits) {
       auto [stripe, id] = stripes_.lock_entry(occupant.entry);
       const Entry& entry = stripe->entry(id);
       if (!entry.live() || entry.slot != occupant.slot ||
-          !victims_.may_go(stripe, id, limits.stamp))
+          !victims_.may_go_last(stripe, id, limits.stamp) || (entry.busy() && !ends_soft_pins))
         return false;
-      if (!only_check && evict(stripe, id, limits) != Outcome::kGone) return false;
+      if (only_check) continue;
+      table_.end_soft_pin(stripe, id);
+      if (evict(stripe, id, limits) != Outcome::kGone) return false;
     }
   }
   return !occupants.empty();
@@ -274,7 +332,8 @@ bool Evictor::evict_batch(const Shape& shape) {
   // must go.
   const auto query =
       shape.size_class == kLargeClass ? std::nullopt : victims_.batch_query(shape.size_class);
-  if (!query) return false;
+  // A soft pin that ends may leave an older block of another size, which the query would overlook.
+  if (!query || table_.soft_pins().any()) return false;
   // Keep the batch small to avoid evicting too much. Other threads may be freeing slots too.
   constexpr uint64_t kVictimsMax = 32;
   const uint64_t wanted = std::min(reserve_shortfall(shape), kVictimsMax);
@@ -299,6 +358,7 @@ bool Evictor::refill_reserves() {
       if (can_wait && !victims_.over_quota().empty()) break;
       if (evict_by_plan(shape, {})) continue;
       if (can_wait && victims_.plan_decides()) break;
+      if (evict_around_soft_pins(shape, {})) continue;
       // Prefer to evict blocks of another size if they are older than every block of this size.
       // Otherwise a size with only new blocks would lose data that was just put.
       found = evict_other_frame(shape.size_class, {victims_.oldest_of(shape.size_class)}) ||

@@ -1,6 +1,9 @@
 // Evictor frees space in the DRAM pool. It asks eviction/victims.h which block to evict, offers
 // that block to the SSD tier, and drops it from DRAM. It also moves memory from one size class to
 // another.
+//
+// Soft-pinned blocks go last. But if they left no room at all, each new block would be the next
+// victim. So when few other blocks are left to evict, the least recently used soft pins end.
 // Threads: any. The class has no thread of its own and never waits.
 #pragma once
 
@@ -16,6 +19,8 @@ struct EvictionLimits {
   // If true, eviction does not wait for a busy SSD. It drops the victim without saving a copy.
   bool unwritten = false;
   bool only_demotes = false;  // If true, a victim that the SSD tier refuses stays in DRAM.
+  // If true, no soft pin ends merely because all other blocks are newer than `stamp`.
+  bool spares_soft_pins = false;
 };
 
 // These counters only increase. wire::Outcomes says what they count.
@@ -61,11 +66,16 @@ class Evictor {
   bool evict_over_quota(const Shape& shape, const EvictionLimits& limits,
                         bool spares_retained = false);
   bool evict_by_plan(const Shape& shape, const EvictionLimits& limits);
+  bool evict_around_soft_pins(const Shape& shape, const EvictionLimits& limits);
+  // In the next two methods, a null `tenant` stands for the whole pool.
+  void keep_room_for_new_blocks(const Tenant* tenant);
+  bool end_soft_pin(const Tenant* tenant, Stamp limit);
+  std::optional<LockedEntry> next_victim(const Victims::Query& query, const EvictionLimits& limits);
   // Evicts one block and returns its length in bytes, or nullopt if none could be evicted.
   std::optional<uint64_t> evict_one(const Victims::Query& query, const EvictionLimits& limits);
   bool evict_batch(const Shape& shape);
   bool evict_other_frame(SizeClass own, const EvictionLimits& limits);
-  bool evict_frame(uint32_t frame, const EvictionLimits& limits);
+  bool evict_frame(uint32_t frame, const EvictionLimits& limits, bool ends_soft_pins = false);
   // evict() and demote() temporarily release the caller's lock while they copy the block to SSD.
   Outcome evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   Outcome demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);

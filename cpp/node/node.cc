@@ -459,8 +459,6 @@ bool RoomWait::useless(uint64_t own) {
   const auto [granted, lapse] = node_.look_for_room(now);
   const bool writing = node_.blocks_.tier_index.behind();
   const bool changing = beginning || node_.num_changes_.load() > 0 || node_.populating() || writing;
-  if (!changing && node_.frees() == frees_ && node_.blocks_.timed_pins.end_soft(nullptr))
-    node_.room_freed();
   holds(own);
   const std::lock_guard lock(node_.mutex_);
   if (!changing && lapse == kNever && granted <= node_.granted_to_waiting_ &&

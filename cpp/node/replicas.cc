@@ -115,7 +115,9 @@ std::optional<Pool::Taken> Replicas::reserve(const wire::CopiedBlock& block, Nan
   // Without an SSD, an evicted block is lost. In that case, an incoming replica may evict only
   // blocks that are older than itself.
   const Stamp stamp = make_stamp(BatchClock::at(now, block.age), block.depth);
-  auto taken = evictor_.take_slot(block.length, {tier_index_.status().online ? kNoStamp : stamp});
+  auto taken = evictor_.take_slot(
+      block.length,
+      {.stamp = tier_index_.status().online ? kNoStamp : stamp, .spares_soft_pins = true});
   if (taken) num_reserved_.fetch_add(1);
   return taken;
 }

@@ -515,11 +515,11 @@ bool Session::pin(const BlockKey& key, bool keep) {
   return true;
 }
 
-bool Session::pin_until(const BlockKey& key, Nanos deadline, bool soft) {
+bool Session::pin_until(const BlockKey& key, Nanos deadline) {
   const std::lock_guard lock(mutex_);
-  if (!blocks_.timed_pins.pin(pin_owner_, key, space_, deadline, soft)) return false;
+  if (!blocks_.timed_pins.pin(pin_owner_, key, space_, deadline)) return false;
   sweep_pins();
-  if (!soft) timed_keys_.insert(key);
+  timed_keys_.insert(key);
   return true;
 }
 

@@ -132,7 +132,7 @@ class Session {
   // Sets the client's id (wire::Apply::owner). Sessions with the same id can release each other's
   // timed pins.
   void set_pin_owner(uint64_t owner) { pin_owner_.store(owner ^ space_.seed); }
-  bool pin_until(const BlockKey& key, Nanos deadline, bool soft);
+  bool pin_until(const BlockKey& key, Nanos deadline);
   // Releases one of this session's pins on the block. If the session has none and `or_kept` is set,
   // releases the block's persistent pin instead.
   bool unpin(const BlockKey& key, bool or_kept = true, bool* was_kept = nullptr);

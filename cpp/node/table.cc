@@ -52,6 +52,7 @@ Status BlockTable::insert(Committing& block, Origin origin, EntryRef* leased) {
     named_puts_.add(stripe, name, content_id_of(block.parts), origin == Origin::kPut,
                     monotonic_now());
   const uint32_t id = add_entry(stripe, name, block, origin);
+  count_evictable(stripe, id, 1);
   count_arrival(block, origin);
   if (leased != nullptr) {
     lease(stripe, id);
@@ -139,7 +140,6 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
 
 void BlockTable::count_arrival(const Committing& block, Origin origin) {
   const Namespace& space = *block.space;
-  num_evictable_.fetch_add(1, std::memory_order_relaxed);
   space.blocks.fetch_add(1);
   namespaces_.note_use(space);
   space.bytes.fetch_add(static_cast<int64_t>(block.length), std::memory_order_relaxed);
@@ -270,10 +270,12 @@ void BlockTable::release(const LockedStripe& stripe, uint32_t id) {
 
 SlotId BlockTable::move(const LockedStripe& stripe, uint32_t id, SlotId to) {
   Entry& entry = stripe->entry(id);
-  require(entry.live() && !entry.busy(), "only an idle block is moved");
+  require(entry.live() && entry.movable(), "only a movable block is moved");
   const SlotHeader& from = stripe->header(id);
   pool_.commit(to, entry.key, from.length, from.content_id, stripe->ref(id));
+  if (entry.busy()) order_.count_busy(stripe, id, -1);
   std::swap(entry.slot, to);
+  if (entry.busy()) order_.count_busy(stripe, id, 1);
   order_.note_use(stripe, id, order_.stamp_of(stripe, id));
   return to;
 }
@@ -333,6 +335,34 @@ bool BlockTable::unpin(const BlockKey& key, const Namespace& space, uint64_t gen
   if (!stripe->entry(id).pinned()) quotas_.count_pin(stripe, id, space, -1);
   become_idle(stripe, id);
   return true;
+}
+
+bool BlockTable::pin_softly(const BlockKey& key, const Namespace& space, Nanos deadline) {
+  const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
+  if (id == kNotHere) return false;
+  end_soft_pin(stripe, id);
+  if (!soft_pins_.add(stripe, id, space, deadline)) return false;
+  if (!begin_pin(stripe, id, space, false)) {
+    soft_pins_.erase(stripe, id);
+    return false;
+  }
+  stripe->entry(id).flags |= Entry::kSoftPinned;
+  return true;
+}
+
+void BlockTable::end_soft_pin(const LockedStripe& stripe, uint32_t id) {
+  Entry& entry = stripe->entry(id);
+  if (!entry.has(Entry::kSoftPinned)) return;
+  soft_pins_.erase(stripe, id);
+  entry.flags ^= Entry::kSoftPinned;
+  if (!entry.pinned()) quotas_.count_pin(stripe, id, namespaces_.at(entry.name_space()), -1);
+  become_idle(stripe, id);
+}
+
+bool BlockTable::end_oldest_soft_pin(const SoftPins::Chooses& chooses, Stamp limit) {
+  const auto oldest = soft_pins_.oldest(chooses, limit);
+  if (oldest) end_soft_pin(oldest->stripe, oldest->id);
+  return oldest.has_value();
 }
 
 bool BlockTable::keep(const BlockKey& key, const Namespace& space, bool kept, bool moved) {
@@ -575,7 +605,8 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   if (!demoted)
     log_.add_eviction_record(stripe, entry.key, space, cause_of(reason, eviction_class));
   if (evicted) space.dram_evictions.fetch_add(1, std::memory_order_relaxed);
-  if (!entry.busy()) num_evictable_.fetch_sub(1, std::memory_order_relaxed);
+  if (!entry.busy()) count_evictable(stripe, id, -1);
+  if (entry.has(Entry::kSoftPinned)) soft_pins_.erase(stripe, id);
   if (entry.pinned()) quotas_.count_pin(stripe, id, space, -1);
   planned_.erase(stripe, id);
   quotas_.remove(stripe, id);
@@ -608,13 +639,13 @@ Cause BlockTable::cause_of(Reason reason, EvictionClass eviction_class) const {
 
 void BlockTable::become_busy(const LockedStripe& stripe, uint32_t id) {
   if (stripe->entry(id).busy()) return;
-  num_evictable_.fetch_sub(1, std::memory_order_relaxed);
+  count_evictable(stripe, id, -1);
   count_busy(stripe, id, 1);
 }
 
 void BlockTable::become_idle(const LockedStripe& stripe, uint32_t id) {
   if (stripe->entry(id).busy()) return;
-  num_evictable_.fetch_add(1, std::memory_order_relaxed);
+  count_evictable(stripe, id, 1);
   count_busy(stripe, id, -1);
   quotas_.list(stripe, id);
   if (stripe->entry(id).has(Entry::kParked)) order_.unpark(stripe, id);
@@ -624,6 +655,13 @@ void BlockTable::count_busy(const LockedStripe& stripe, uint32_t id, int change)
   const auto bytes = static_cast<int64_t>(stripe->header(id).length);
   busy_bytes_.fetch_add(change * bytes, std::memory_order_relaxed);
   order_.count_busy(stripe, id, change);
+}
+
+void BlockTable::count_evictable(const LockedStripe& stripe, uint32_t id, int change) {
+  const Shape shape = shape_in(stripe->entry(id).size_class, stripe->header(id).length);
+  num_evictable_.fetch_add(change, std::memory_order_relaxed);
+  evictable_bytes_.fetch_add(change * static_cast<int64_t>(shape_bytes(shape)),
+                             std::memory_order_relaxed);
 }
 
 }  // namespace kvstore

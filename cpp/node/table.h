@@ -22,6 +22,7 @@
 
 #include "eviction/eviction_order.h"
 #include "eviction/planned_order.h"
+#include "eviction/soft_pins.h"
 #include "node/named_put_log.h"
 #include "node/tier_index.h"
 #include "node/tombstones.h"
@@ -120,6 +121,13 @@ class BlockTable {
   bool pin(const BlockKey& key, const Namespace& space, uint64_t* generation = nullptr,
            uint64_t* bytes = nullptr);
   bool unpin(const BlockKey& key, const Namespace& space, uint64_t generation = 0);
+  // Sets or replaces a block's soft pin. Returns false if the block is not in DRAM or the pin is
+  // refused.
+  bool pin_softly(const BlockKey& key, const Namespace& space, Nanos deadline);
+  void end_soft_pin(const LockedStripe& stripe, uint32_t id);  // The block need not have one.
+  // Ends the pin that SoftPins::oldest() finds, and returns whether there was one.
+  bool end_oldest_soft_pin(const SoftPins::Chooses& chooses, Stamp limit = kNoStamp);
+  const SoftPins& soft_pins() const { return soft_pins_; }
   // Sets or releases a persistent pin. Returns false if the block is not in DRAM, the pin is
   // refused, or there is no pin to release.
   //
@@ -177,7 +185,7 @@ class BlockTable {
   // ---- for the evictor, the compactor, the replicas and the scrubber
   // Moves a block to a new slot, into which the caller has already copied the data. Returns the old
   // slot, which the caller must free.
-  // REQUIRES: both slots have the same size class, and the block has no lease or pin.
+  // REQUIRES: both slots have the same size class, and the block is movable.
   SlotId move(const LockedStripe& stripe, uint32_t id, SlotId to);
   // Leases a block without updating its last-access time.
   void lease(const LockedStripe& stripe, uint32_t id);
@@ -190,6 +198,8 @@ class BlockTable {
   BlockCounters& counters() { return counters_; }
   uint64_t num_leased() const { return num_leased_.load(std::memory_order_relaxed); }
   int64_t num_evictable() const { return num_evictable_.load(std::memory_order_relaxed); }
+  // Returns the total bytes of the slots whose blocks are neither leased nor pinned.
+  int64_t evictable_bytes() const { return evictable_bytes_.load(std::memory_order_relaxed); }
   // Returns the total bytes of the blocks that are leased or pinned.
   int64_t busy_bytes() const { return busy_bytes_.load(); }
   uint64_t hot_bytes() const { return hot_bytes_.load(std::memory_order_relaxed); }
@@ -221,6 +231,7 @@ class BlockTable {
   void become_busy(const LockedStripe& stripe, uint32_t id);
   void become_idle(const LockedStripe& stripe, uint32_t id);
   void count_busy(const LockedStripe& stripe, uint32_t id, int change);
+  void count_evictable(const LockedStripe& stripe, uint32_t id, int change);
 
   Pool& pool_;
   const Stripes& stripes_;
@@ -234,8 +245,9 @@ class BlockTable {
   PerStripe<Tombstones>& tombstones_;
   UseLog& uses_;
   NamedPutLog named_puts_;
+  SoftPins soft_pins_{stripes_, order_};
   alignas(64) std::atomic<int64_t> num_evictable_{0};
-  std::atomic<int64_t> busy_bytes_{0};
+  std::atomic<int64_t> evictable_bytes_{0}, busy_bytes_{0};
   std::atomic<uint64_t> num_leased_{0}, hot_bytes_{0};
   std::atomic<bool> evicting_{false};
   // clear() frees a large namespace in the background. `sweeps_requested_` is the number of such

@@ -2,8 +2,7 @@
 
 namespace kvstore {
 
-bool TimedPins::pin(uint64_t owner, const BlockKey& key, const Namespace& space, Nanos deadline,
-                    bool soft) {
+bool TimedPins::pin(uint64_t owner, const BlockKey& key, const Namespace& space, Nanos deadline) {
   const std::lock_guard lock(mutex_);
   if (pins_.size() >= sweep_at_) sweep_removed();
   Pin made{&space, deadline};
@@ -14,11 +13,6 @@ bool TimedPins::pin(uint64_t owner, const BlockKey& key, const Namespace& space,
   if (made.bytes > 0) bytes_[&space] += made.bytes;
   queue_.emplace(deadline, name);
   next_deadline_.store(queue_.begin()->first);
-  if (!soft) return true;
-  soft_[&space].queue.emplace(deadline, name);
-  soft_[&space].bytes += made.bytes;
-  while (soft_.contains(&space) && soft_[&space].bytes > soft_bytes_max_)
-    end(soft_[&space].queue.begin()->second);
   return true;
 }
 
@@ -28,36 +22,36 @@ bool TimedPins::unpin(uint64_t owner, const BlockKey& key) {
 }
 
 bool TimedPins::end_expired(Nanos now) {
-  if (now < next_deadline_.load()) return false;
+  bool any_soft = false;
+  while (const auto expired = table_.soft_pins().first_expired(now)) {
+    table_.end_soft_pin(expired->stripe, expired->id);
+    any_soft = true;
+  }
+  if (now < next_deadline_.load()) return any_soft;
   const std::lock_guard lock(mutex_);
   const size_t before = pins_.size();
   while (!queue_.empty() && queue_.begin()->first <= now) end(queue_.begin()->second);
   next_deadline_.store(queue_.empty() ? kNever : queue_.begin()->first);
-  return pins_.size() < before;
-}
-
-bool TimedPins::end_soft(const Namespace* space) {
-  const std::lock_guard lock(mutex_);
-  const size_t before = pins_.size();
-  const auto next = [&] { return space == nullptr ? soft_.begin() : soft_.find(space); };
-  while (next() != soft_.end()) end(next()->second.queue.begin()->second);
-  return pins_.size() < before;
+  return any_soft || pins_.size() < before;
 }
 
 bool TimedPins::end_all(const Namespace& space) {
+  bool any_soft = false;
+  while (table_.end_oldest_soft_pin([&](const Namespace& other) { return &other == &space; }))
+    any_soft = true;
   const std::lock_guard lock(mutex_);
   const size_t before = pins_.size();
   for (auto at = pins_.begin(); at != pins_.end();) {
     const auto& [name, each] = *at++;
     if (each.space == &space) end(name);
   }
-  return pins_.size() < before;
+  return any_soft || pins_.size() < before;
 }
 
 uint64_t TimedPins::bytes(const Namespace& space) {
   const std::lock_guard lock(mutex_);
   const auto at = bytes_.find(&space);
-  return at == bytes_.end() ? 0 : at->second;
+  return table_.soft_pins().bytes(space) + (at == bytes_.end() ? 0 : at->second);
 }
 
 bool TimedPins::end(Name name) {
@@ -68,11 +62,6 @@ bool TimedPins::end(Name name) {
   if (const auto held = bytes_.find(ended.space); held != bytes_.end()) {
     held->second -= std::min(held->second, ended.bytes);
     if (held->second == 0) bytes_.erase(held);
-  }
-  const auto soft = soft_.find(ended.space);
-  if (soft != soft_.end() && soft->second.queue.erase({ended.deadline, name}) > 0) {
-    soft->second.bytes -= ended.bytes;
-    if (soft->second.queue.empty()) soft_.erase(soft);
   }
   return table_.unpin({name.second}, *ended.space, ended.generation);
 }

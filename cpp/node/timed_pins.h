@@ -1,8 +1,8 @@
 // TimedPins holds the pins that protect a block from eviction until a deadline. They outlive the
 // client's session, and count against the tenant's quota. An owner can have one such pin per block.
 //
-// A *soft* pin is best-effort, as in Mooncake. It is released early if a put or an ordinary pin
-// needs the space. A namespace's soft pins may cover at most a quarter of the pool.
+// The table holds the soft pins (eviction/soft_pins.h). They have deadlines too, so all methods but
+// pin() and unpin() include them.
 // Threads: any. Take mutex_ before any block table lock. The class reads no clock.
 #pragma once
 
@@ -15,21 +15,21 @@ namespace kvstore {
 
 class TimedPins {
  public:
-  TimedPins(BlockTable& table, uint64_t pool_bytes)
-      : table_(table), soft_bytes_max_(pool_bytes / 4) {}
+  explicit TimedPins(BlockTable& table) : table_(table) {}
 
   // Pins a block until `deadline`, replacing the owner's earlier pin on it. Returns false if the
   // block is not in DRAM or the pin is refused.
-  bool pin(uint64_t owner, const BlockKey& key, const Namespace& space, Nanos deadline, bool soft);
+  bool pin(uint64_t owner, const BlockKey& key, const Namespace& space, Nanos deadline);
   // Returns false if the owner's pin has ended already.
   bool unpin(uint64_t owner, const BlockKey& key);
-  bool has_any() const { return next_deadline_.load(std::memory_order_relaxed) != kNever; }
+  bool has_any() const {
+    return next_deadline_.load(std::memory_order_relaxed) != kNever || table_.soft_pins().any();
+  }
   // Returns the bytes that the namespace's timed pins hold. A block counts once for each of its pins,
   // and may still count for a while after its removal.
   uint64_t bytes(const Namespace& space);
-  // The next three methods return whether they released any pin. A null `space` means all namespaces.
+  // The next two methods return whether they released any pin.
   bool end_expired(Nanos now);
-  bool end_soft(const Namespace* space);
   bool end_all(const Namespace& space);
 
  private:
@@ -41,24 +41,18 @@ class TimedPins {
     Nanos deadline = 0;
     uint64_t generation = 0, bytes = 0;
   };
-  struct Soft {
-    Queue queue;
-    uint64_t bytes = 0;
-  };
   static constexpr size_t kSweepMin = 1024;
   // REQUIRES: mutex_ is held for end() and sweep_removed().
   bool end(Name name);
   void sweep_removed();
 
   BlockTable& table_;
-  const uint64_t soft_bytes_max_;
   // No pin expires before this time. The value is written under mutex_ and read without it.
   std::atomic<Nanos> next_deadline_{kNever};
   std::mutex mutex_;
   // mutex_ guards the members below.
   std::map<Name, Pin> pins_;
   Queue queue_;
-  std::map<const Namespace*, Soft> soft_;       // Only namespaces with soft pins have an entry.
   std::map<const Namespace*, uint64_t> bytes_;  // Only namespaces with pinned bytes have an entry.
   size_t sweep_at_ = kSweepMin;
 };

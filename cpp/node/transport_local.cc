@@ -453,18 +453,21 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   return held;
 }
 
-// Pins a block. If the pin quota is full, an ordinary pin makes room by releasing the namespace's
-// soft (best-effort) pins.
+// Pins a block. If the pin quota is full, the tenant's soft pins give way to any other kind of pin.
 bool LocalTransport::pin(const BlockKey& key, bool keep, PinLimit limit) {
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
-  const auto attempt = [&] {
-    return limit.ttl > 0 ? session_->pin_until(key, later(monotonic_now(), limit.ttl), limit.soft)
-                         : session_->pin(key, keep);
+  const Nanos deadline = limit.ttl > 0 ? later(monotonic_now(), limit.ttl) : 0;
+  if (limit.ttl > 0 && limit.soft) return blocks.table.pin_softly(key, space, deadline);
+  const auto shares_quota = [&](const Namespace& other) {
+    return label_of(other).tenant == label_of(space).tenant;
   };
-  return attempt() || (!limit.soft &&
-                       blocks.table.tier_of(blocks.stripes.name(key, space)) == TierKind::kMemory &&
-                       blocks.timed_pins.end_soft(&space) && attempt());
+  while (!(limit.ttl > 0 ? session_->pin_until(key, deadline) : session_->pin(key, keep))) {
+    if (blocks.table.tier_of(blocks.stripes.name(key, space)) != TierKind::kMemory ||
+        !blocks.table.end_oldest_soft_pin(shares_quota))
+      return false;
+  }
+  return true;
 }
 
 uint32_t LocalTransport::clear(uint32_t to) {

@@ -696,7 +696,7 @@ Removed NodeClient::remove(KeySpan keys) {
   wire::Applied applied = try_apply(KeyOperation::kRemove, keys);
   pins_.forget(keys);
   if (!applied.lasts) throw NotJournaled();
-  return {applied.count, std::move(applied.results)};
+  return {applied.count, std::move(applied.results), 0, std::move(applied.soft_ttls_ns)};
 }
 
 wire::Applied NodeClient::try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation,

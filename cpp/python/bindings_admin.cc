@@ -200,7 +200,7 @@ void bind_upsert(py::module_& m, StoreClass& store) {
              std::vector<bool> was_kept(named.size());
              for (size_t i = 0; i < removed.results.size(); ++i)
                was_kept[i] = (removed.results[i] & wire::Applied::kWasKept) != 0;
-             return std::pair(removed.reached, was_kept);
+             return std::tuple(removed.reached, was_kept, removed.soft_ttls_ns);
            })
       .def("check_lengths", [](Store& self, const Buffers& buffers) {
         const Store::Call call(self);

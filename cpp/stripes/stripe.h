@@ -5,7 +5,7 @@
 // block that is moving between the two. Use a LockedStripe to access a stripe.
 //
 // A thread may lock only one stripe of the block table at a time. While it holds that lock, it may
-// take the mutexes of the pool, the namespaces, the quotas and the SSD tier.
+// take the mutexes of the pool, the namespaces, the quotas, the soft pins and the SSD tier.
 #pragma once
 
 #include <algorithm>
@@ -66,6 +66,7 @@ struct Entry {
   static constexpr uint8_t kHotCopy = 32;    // The block is an extra replica of a hot block.
   // No client has read the block since its promotion from the SSD.
   static constexpr uint8_t kUnread = 64;
+  static constexpr uint8_t kSoftPinned = 128;  // The block has a soft pin (eviction/soft_pins.h).
 
   NamespaceId name_space() const { return layout >> kPartSizeBits; }
   PartSizeId part_size() const { return layout & ((1U << kPartSizeBits) - 1); }
@@ -87,8 +88,10 @@ struct Entry {
   }
 
   bool live() const { return has(kInUse) && !has(kDoomed); }
-  bool pinned() const { return num_pins > 0 || has(kKept); }
+  bool pinned() const { return num_pins > 0 || has(kKept | kSoftPinned); }
   bool busy() const { return num_leases > 0 || pinned(); }
+  // Returns whether nothing but a soft pin holds the block, which may then leave its slot.
+  bool movable() const { return num_leases == 0 && num_pins == 0 && !has(kKept); }
   bool has(uint8_t flag) const { return (flags & flag) != 0; }
   std::span<const uint32_t> parts() const {
     return {num_parts > 1 ? many_parts : &one_part, num_parts};

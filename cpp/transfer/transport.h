@@ -223,6 +223,7 @@ struct Removed {
   std::vector<uint8_t> results{};
   // `reached` is a fingerprint of the nodes that handled the request: the sum of their random ids.
   uint64_t reached = 0;
+  std::vector<Nanos> soft_ttls_ns{};  // wire::Applied describes this list.
 };
 class AllNodes;  // cluster_client/all_nodes.h defines this class.
 

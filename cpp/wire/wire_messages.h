@@ -484,7 +484,7 @@ struct Apply {
   Nanos wait_ns = 0;
   void fields4(auto& c) { c(wait_ns); }
   // `ttl_ns` makes a pin expire after that time. If `soft` is also set, the node may release the
-  // pin earlier to free space (node/timed_pins.h).
+  // pin earlier to free space (eviction/soft_pins.h).
   Nanos ttl_ns = 0;
   bool soft = false;
   // This id stays the same when a client reconnects, so that the client can still release or
@@ -514,6 +514,10 @@ struct Applied {
   // request was sent to every node.
   uint64_t member_records = 0;
   void fields4(auto& c) { c.list(results, kBatchBlocksMax)(member_records); }
+  // After a removal, this list says how long each block's soft pin would still have lasted, so that
+  // an upsert can set it again. The list is empty if no block had one.
+  std::vector<Nanos> soft_ttls_ns{};
+  void fields6(auto& c) { c.list(soft_ttls_ns, kBatchBlocksMax); }
 };
 // A `Clear` request invalidates all blocks of a namespace by raising the namespace's version.
 struct Clear {

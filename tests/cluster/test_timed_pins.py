@@ -92,6 +92,29 @@ def test_timed_pins_stay_within_the_quota_and_soft_ones_give_way(cluster):
     assert made.usage().pinned_blocks == 1
 
 
+def test_a_hard_pin_ends_only_the_soft_pins_whose_quota_it_needs(cluster):
+    quota = {"do": "set quota", "tenant": "alice", "quota": {"pinned": MIB}}
+    call(cluster.address, SECRET, quota, TIMEOUT_S)
+    cluster.node("a")
+    made, objects, value = cluster.store(), cluster.objects(), bytes(MIB // 4)
+    assert objects.put_batch(list("abcd"), [value] * 4, soft(None)) == 0
+    assert objects.put("hard", value, ReplicateConfig(with_hard_pin=True)) == 0
+    assert made.usage().pinned_blocks == 4
+
+
+def test_soft_pins_give_way_to_puts_within_a_dram_quota(cluster):
+    quota = {"do": "set quota", "tenant": "alice", "quota": {"dram": 4 * MIB}}
+    call(cluster.address, SECRET, quota, TIMEOUT_S)
+    cluster.node("a")
+    made, objects, value = cluster.store(), cluster.objects(), bytes(MIB // 4)
+    slots = made.usage().pool_bytes // len(value)
+    assert not any(objects.put(f"soft {i}", value, soft(None)) for i in range(2 * slots))
+    assert objects.put("plain", value) == 0
+    assert made.settle()
+    assert objects.get("plain") == value
+    assert made.usage().pinned_blocks > slots // 2
+
+
 def test_a_soft_pin_ends_without_its_client(cluster):
     cluster.node("a")
     objects, made = cluster.objects(), cluster.store()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore.arguments import resolve_keys, sources
 
@@ -17,6 +17,15 @@ if TYPE_CHECKING:
 
 # We recheck every USAGE_S seconds whether a node has an SSD, because a restart can add one.
 USAGE_S: Final = 0.25
+
+
+class Removed(NamedTuple):
+    """Says what a removal has found on the nodes."""
+
+    reached: int  # This is a fingerprint of the nodes that replied.
+    had_hard_pins: list[bool]
+    # This list has the time that each key's soft pin had left. It is empty if no key had one.
+    soft_ttls_ns: list[int]
 
 
 class Nodes:
@@ -54,13 +63,9 @@ class Nodes:
         self._native.check_lengths(sources(self._spec, blocks, len(blocks), 0))
         self._native.check_nodes()
 
-    def remove(self, keys: Any) -> tuple[int, list[bool]]:
-        """Removes the keys from all nodes.
-
-        Returns two values: a fingerprint of the nodes that replied, and a list that says
-        which keys had a persistent pin.
-        """
-        return self._native.remove_with_pins(keys)
+    def remove(self, keys: Any) -> Removed:
+        """Removes the keys from all nodes."""
+        return Removed(*self._native.remove_with_pins(keys))
 
     def raise_counter(self, listed: int) -> bool:
         """Increases a counter on every online node. Call this before overwriting objects.
@@ -73,7 +78,7 @@ class Nodes:
     def disputed(self, keys: Any, reached: int | None) -> list[bool]:
         """Returns True for each key that may have different values on different nodes.
 
-        Concurrent upserts can cause such conflicts. If you have called `remove()`, pass its first
-        result as `reached`. Otherwise pass None.
+        Concurrent upserts can cause such conflicts. If you have called `remove()`, pass its
+        result's `reached`. Otherwise pass None.
         """
         return self._native.disputed(keys, reached)

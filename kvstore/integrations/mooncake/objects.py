@@ -25,8 +25,9 @@ import kvstore.integrations.mooncake.values as codes
 from kvstore.config import REPLICAS_MAX
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
 from kvstore.integrations.connection import Connection, Warnings
-from kvstore.integrations.mooncake.nodes import Nodes
+from kvstore.integrations.mooncake.nodes import Nodes, Removed
 from kvstore.integrations.mooncake.pins import SoftPins
+from kvstore.integrations.mooncake.touches import Touches
 from kvstore.integrations.mooncake.values import (
     BufferHandle,
     Descriptor,
@@ -49,7 +50,7 @@ GUESS_BYTES_MAX: Final = 1 << 20
 REPORT_S: Final = 1.0
 SOFT_PIN_S: Final = 1800.0  # Soft pins last 30 minutes by default, as in Mooncake.
 SOFT_PIN_MS_MAX: Final = 2**42  # A pin's duration is converted to nanoseconds, and must fit int64.
-# Soft pins may cover 25% of the DRAM. The client enforces this limit for nodes older than 0.5.
+# Nodes older than 0.5 never end a pin to make room, so soft pins may cover only 25% of their DRAM.
 SOFT_PIN_FRACTION: Final = 0.25
 _CODES: Final = {
     Status.OK: codes.OK,
@@ -109,6 +110,7 @@ class Objects:
         self.warnings = Warnings(log, connection.address)
         self.warnings.connected(self.store, "Mooncake's objects")
         self._guess_bytes = 4096
+        self._touches = Touches(self.store)
         self._lock = threading.Lock()  # The lock guards the fields below.
         # Puts with different replica counts or placement options need separate connections.
         self._writers = {(1, False): self.store}
@@ -122,6 +124,7 @@ class Objects:
         self._pending_pins: set[Key] = set()
 
     def close(self) -> None:
+        self._touches.close()
         with self._lock:
             for store in self._writers.values():
                 store.close()
@@ -240,7 +243,7 @@ class Objects:
         if not names:
             return []
         if not config.with_hard_pin:
-            self._pin_softly(names, config.soft_pin_ttl_ms)
+            self.pin_softly(names, config.soft_pin_ttl_ms)
         elif self.store.pin(names, keep=True) < len(names):
             # If another client has just removed an object, return EXISTS to make our upsert retry.
             if exclusive:
@@ -259,7 +262,8 @@ class Objects:
         # Try four times, because a concurrent upsert can make a pin fail temporarily.
         return all(not store.pin([name], keep=True) and store.touch([name]) for _ in range(4))
 
-    def _pin_softly(self, names: list[Key], ttl_ms: int | None) -> None:
+    def pin_softly(self, names: list[Key], ttl_ms: float | None) -> None:
+        """Gives the objects a soft pin, as far as the quota allows. Raises KvstoreError."""
         ttl_s = SOFT_PIN_S if ttl_ms is None else min(ttl_ms, SOFT_PIN_MS_MAX) / 1000
         try:
             self.store._native.pin_for(self.store._resolve(names)[0], int(ttl_s * 1e9), True)
@@ -307,6 +311,10 @@ class Objects:
             self._missed |= new
         self._count_misses(list(new))
         return [max(code, 0) for code in held]
+
+    def touch(self, keys: Sequence[Key]) -> None:
+        """Marks the objects as used, in the background."""
+        self._touches.add(names_of(keys))
 
     def prefetch(self, keys: Sequence[Key]) -> None:
         """Starts promoting the objects from SSD to DRAM.
@@ -482,17 +490,17 @@ class Objects:
                 self._pending_removals.update(names)
             raise
 
-    def remove_everywhere(self, names: list[Key], nodes: Nodes) -> tuple[int, list[bool]]:
+    def remove_everywhere(self, names: list[Key], nodes: Nodes) -> Removed:
         """Removes the objects from every node, and returns the result of `Nodes.remove`.
 
         The master's index may still list the objects afterwards. Raises KvstoreError.
         """
-        reached, was_pinned = nodes.remove(nodes.keys(names))
+        removed = nodes.remove(nodes.keys(names))
         with self._lock:
             self._pending_removals.difference_update(names)
             # Cancel the pin timers. A leftover timer could unpin a future object with the same key.
             self._soft_pins.forget(names)
-        return reached, was_pinned
+        return removed
 
     def _wait_until_unlisted(self, names: list[Key]) -> None:
         """Waits until the master's index no longer lists the removed objects.

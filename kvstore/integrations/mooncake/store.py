@@ -276,26 +276,36 @@ class MooncakeDistributedStore:
         if (objects := self._objects) is None:
             return [0] * len(keys)
         held = objects.look_up(keys)
+        found = list(itertools.compress(keys, held))
+        objects.touch(found)
         if options is not None and options.prefetch_to_memory:
-            objects.prefetch(list(itertools.compress(keys, held)))
+            objects.prefetch(found)
         return held
 
     def probe_key(self, key: Key) -> int:
-        return self.is_exist(key)
+        return self.batch_probe_key([key])[0]
 
     def batch_probe_key(
         self, keys: Sequence[Key], policy: str = "none", candidate_size: int = 1
     ) -> list[int]:
-        """Checks which keys exist.
+        """Checks which keys exist, without counting that as a use.
 
-        Mooncake's version of this call leases objects, but ours does not. The `policy` argument is
-        validated and then ignored.
+        With "LastHitOnly", each `candidate_size` consecutive keys form a candidate. The last
+        candidate whose keys all exist does count as used.
         """
         if policy not in ("none", "LastHitOnly"):
             raise ValueError(f'the policy is {policy!r}; give "none" or "LastHitOnly"')
         if policy == "LastHitOnly" and (candidate_size < 1 or len(keys) % candidate_size):
             return [INVALID] * len(keys)
-        return self.batch_is_exist(keys)
+        if (objects := self._objects) is None:
+            return [0] * len(keys)
+        held = objects.look_up(keys)
+        if policy == "LastHitOnly":
+            for end in range(len(keys), 0, -candidate_size):
+                if all(held[end - candidate_size : end]):
+                    objects.touch(keys[end - candidate_size : end])
+                    break
+        return held
 
     def get_size(self, key: Key) -> int:
         return self._objects.size(key) if self._objects else INVALID

@@ -10,13 +10,16 @@ import time
 from collections.abc import Sequence
 from copy import copy
 from itertools import compress
-from typing import Any
+from typing import Any, Final
 
 import kvstore.integrations.mooncake.values as codes
 from kvstore import _core
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.mooncake.objects import Key, Objects, check_keys, names_of
-from kvstore.integrations.mooncake.values import ReplicateConfig
+from kvstore.integrations.mooncake.values import ReplicateConfig, SoftPinAction
+
+# Each duration of a soft pin costs a request, so pins that differ by at most 1% share the shortest.
+TTL_RATIO_MAX: Final = 1.01
 
 
 class Upserts:
@@ -63,6 +66,8 @@ class _UpsertIo:
         # This number identifies the nodes that replied to our last `remove()` call.
         self.reached: int | None = None
         self._keys, self._listed = self.nodes.keys(self.names), 0
+        # These are the deadlines of the old values' soft pins, which the new values inherit.
+        self._soft_deadlines_ns: dict[Key, int] = {}
 
     def look(self, items: list[int]) -> tuple[bool, bool, bool, bool]:
         if len(items) < len(self._left):
@@ -75,8 +80,13 @@ class _UpsertIo:
         self.nodes.check([self._blocks[name] for name in self._left])
 
     def remove(self) -> list[bool]:
-        self.reached, had_pins = self._objects.remove_everywhere(self._left, self.nodes)
-        return had_pins
+        now_ns = time.monotonic_ns()
+        removed = self._objects.remove_everywhere(self._left, self.nodes)
+        self.reached = removed.reached
+        if self._config.soft_pin_action == SoftPinAction.PRESERVE:
+            ttls_ns = zip(self._left, removed.soft_ttls_ns, strict=False)
+            self._soft_deadlines_ns |= {name: now_ns + ttl for name, ttl in ttls_ns if ttl > 0}
+        return removed.had_hard_pins
 
     def raise_counter(self) -> bool:
         return self.nodes.raise_counter(self._listed)
@@ -90,6 +100,8 @@ class _UpsertIo:
             others = [name for name, pin in zip(self._left, pinned, strict=True) if not pin]
         if others:
             self._insert(others, self._config)
+        if self._soft_deadlines_ns:
+            self._restore_soft_pins()
         return [self.results[name] == codes.EXISTS for name in self._left]
 
     def compare(self) -> list[bool]:
@@ -97,6 +109,18 @@ class _UpsertIo:
 
     def pause(self, duration_ns: int) -> None:
         time.sleep(duration_ns / 1e9)
+
+    def _restore_soft_pins(self) -> None:
+        deadlines_ns, now_ns = self._soft_deadlines_ns, time.monotonic_ns()
+        names = [name for name in self._left if deadlines_ns.get(name, 0) > now_ns]
+        by_ttl: dict[int, list[Key]] = {}
+        shared_ns = 0
+        for name in sorted(names, key=deadlines_ns.__getitem__):
+            if (ttl_ns := deadlines_ns[name] - now_ns) > shared_ns * TTL_RATIO_MAX:
+                shared_ns = ttl_ns
+            by_ttl.setdefault(shared_ns, []).append(name)
+        for ttl_ns, group in by_ttl.items():
+            self._objects.pin_softly(group, ttl_ns / 1e6)
 
     def _insert(self, names: list[Key], config: ReplicateConfig) -> None:
         stored = self._objects.insert(names, [self._blocks[name] for name in names], config)

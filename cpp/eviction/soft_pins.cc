@@ -1,0 +1,94 @@
+#include "eviction/soft_pins.h"
+
+namespace kvstore {
+
+bool SoftPins::add(const LockedStripe& stripe, uint32_t id, const Namespace& space,
+                   Nanos deadline) {
+  const EntryRef ref = stripe->ref(id);
+  const Pin pin{&space, deadline, order_.stamp_of(stripe, id)};
+  const std::lock_guard lock(mutex_);
+  try {
+    pins_.emplace(ref, pin);
+    by_deadline_.emplace(deadline, ref);
+    spaces_[&space].by_age.emplace(pin.listed, ref);
+  } catch (const std::bad_alloc&) {
+    unlist(ref, pin);
+    return false;
+  }
+  spaces_[&space].bytes += stripe->header(id).length;
+  bytes_ += static_cast<int64_t>(stripe->header(id).length);
+  return true;
+}
+
+void SoftPins::erase(const LockedStripe& stripe, uint32_t id) {
+  const std::lock_guard lock(mutex_);
+  const auto at = pins_.find(stripe->ref(id));
+  require(at != pins_.end(), "a soft pin ends once");
+  spaces_[at->second.space].bytes -= stripe->header(id).length;
+  bytes_ -= static_cast<int64_t>(stripe->header(id).length);
+  unlist(at->first, at->second);
+}
+
+void SoftPins::unlist(EntryRef ref, Pin pin) {
+  pins_.erase(ref);
+  by_deadline_.erase({pin.deadline, ref});
+  const auto at = spaces_.find(pin.space);
+  if (at == spaces_.end()) return;
+  at->second.by_age.erase({pin.listed, ref});
+  if (at->second.by_age.empty()) spaces_.erase(at);
+}
+
+uint64_t SoftPins::bytes(const Namespace& space) const {
+  const std::lock_guard lock(mutex_);
+  const auto at = spaces_.find(&space);
+  return at == spaces_.end() ? 0 : at->second.bytes;
+}
+
+std::vector<Nanos> SoftPins::times_left(std::span<const BlockKey> keys, const Namespace& space,
+                                        Nanos now) const {
+  std::vector<Nanos> left;
+  for (size_t i = 0; i < keys.size() && any(); ++i) {
+    const auto [stripe, id] = stripes_.find(stripes_.name(keys[i], space));
+    if (id == kNotHere || !stripe->entry(id).has(Entry::kSoftPinned)) continue;
+    left.resize(keys.size());
+    const std::lock_guard lock(mutex_);
+    left[i] = std::max<Nanos>(0, pins_.at(stripe->ref(id)).deadline - now);
+  }
+  return left;
+}
+
+std::optional<LockedEntry> SoftPins::first_expired(Nanos now) const {
+  while (true) {
+    std::unique_lock lock(mutex_);
+    if (by_deadline_.empty() || by_deadline_.begin()->first > now) return std::nullopt;
+    const auto first = *by_deadline_.begin();
+    lock.unlock();
+    LockedEntry found = stripes_.lock_entry(first.second);
+    lock.lock();
+    if (by_deadline_.contains(first)) return found;
+  }
+}
+
+std::optional<LockedEntry> SoftPins::oldest(const Chooses& chooses, Stamp limit) {
+  while (true) {
+    std::pair<Stamp, EntryRef> first{kNoStamp, kNoEntry};
+    std::unique_lock lock(mutex_);
+    for (const auto& [space, its] : spaces_) {
+      if (chooses(*space)) first = std::min(first, *its.by_age.begin());
+    }
+    if (first.first >= limit) return std::nullopt;
+    lock.unlock();
+    LockedEntry found = stripes_.lock_entry(first.second);
+    lock.lock();
+    const auto at = pins_.find(first.second);
+    if (at == pins_.end() || at->second.listed != first.first) continue;
+    const Stamp used = order_.stamp_of(found.stripe, found.id);
+    if (used == first.first) return found;
+    auto& by_age = spaces_[at->second.space].by_age;
+    auto item = by_age.extract(first);
+    item.value().first = at->second.listed = used;
+    by_age.insert(std::move(item));
+  }
+}
+
+}  // namespace kvstore
