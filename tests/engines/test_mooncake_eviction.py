@@ -122,13 +122,13 @@ def test_the_least_used_soft_pins_give_way_to_a_put_which_then_stays(store, coun
 
 
 def test_scattered_soft_pins_stay_and_leave_their_frames_to_another_size(store):
-    soft = []
-    for frame in range(SLOTS // 8):
-        soft += fill(store, f"soft {frame}", 1, SOFT)
-        fill(store, f"plain {frame}", 7)
+    soft, small = [], MIB // 64  # Objects this small do not share a 2 MiB frame with large ones.
+    for mib in range(SLOTS * SIZE // MIB):
+        soft += fill(store, f"soft {mib}", 1, SOFT, small)
+        assert store.put_batch([f"plain {mib} {i}" for i in range(63)], [bytes(small)] * 63) == 0
     large = fill(store, "large", 48, size=MIB)[-16:]
     assert held(store, soft + large) == soft + large
-    assert store.get_batch(soft) == list(map(value_of, soft))
+    assert store.get_batch(soft) == [value_of(key, small) for key in soft]
 
 
 def test_objects_come_back_from_the_ssd_into_a_pool_full_of_soft_pins(tmp_path):
