@@ -325,11 +325,12 @@ def names_in(kind):
     return [name for name in vars(kind) if name[0] != "_" and name not in HELPERS]
 
 
-def start_master(stack):
+def start_master(stack, *flags):
     """Starts Mooncake's master, which listens on all interfaces and so needs a private network."""
     assert [name for _, name in socket.if_nameindex() if name.startswith(("eth", "en"))] == []
     program = Path(sys.modules["mooncake"].__path__[0], "mooncake_master")
-    master = stack.enter_context(subprocess.Popen([program, "--port=50051"], stdout=sys.stderr))
+    command = [program, "--port=50051", *flags]
+    master = stack.enter_context(subprocess.Popen(command, stdout=sys.stderr))
     stack.callback(master.kill)
     for _ in range(300):
         with socket.socket() as probe:

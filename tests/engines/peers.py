@@ -50,18 +50,18 @@ def mooncake_client(address, **more):
     return closing(store)
 
 
-def mooncake_calls(address, seed, count, *more, release="mooncake"):
-    """Runs mooncake_calls.py and returns its output lines.
+def mooncake_calls(address, *arguments, release="mooncake", program="mooncake_calls.py"):
+    """Runs a program that uses `mooncake.store`, and returns its output lines.
 
     With an `address` it runs against kvstore, and otherwise against the Mooncake in `release`.
     """
-    script = [sys.executable, Path(__file__).with_name("mooncake_calls.py")]
+    script = [sys.executable, Path(__file__).with_name(program)]
     if address:
-        return output_of(*AS_MOONCAKE, *script, address, seed, count, *more).splitlines()
+        return output_of(*AS_MOONCAKE, *script, address, *arguments).splitlines()
     alone = ["unshare", "-rn", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
     environment = os.environ | {"PYTHONPATH": str(ENGINES / release)}
     environment["LD_LIBRARY_PATH"] = str(ENGINES / release / "cuda")
-    return output_of(*alone, *script, "-", seed, count, *more, environment=environment).splitlines()
+    return output_of(*alone, *script, "-", *arguments, environment=environment).splitlines()
 
 
 def environment_with(folder, *engines):
