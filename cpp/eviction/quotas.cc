@@ -155,18 +155,23 @@ void Quotas::unlist(const LockedStripe& stripe, uint32_t id) {
 bool Quotas::begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space,
                        bool moved) {
   count_pin(stripe, id, space, 1);
-  const Account& pinned = tenant_of(stripe, id).pinned;
-  const double most = pin_fraction_ * static_cast<double>(pool_bytes_);
-  if (static_cast<double>(pinned.bytes()) <= most && (moved || pinned.share() <= 1 + kRounding))
-    return true;
+  if (pins_fit(stripe, id, 0, moved)) return true;
   count_pin(stripe, id, space, -1);
   return false;
+}
+
+bool Quotas::pins_fit(const LockedStripe& stripe, uint32_t id, int64_t further_bytes, bool moved) {
+  const Account& pinned = tenant_of(stripe, id).pinned;
+  const double most = pin_fraction_ * static_cast<double>(pool_bytes_);
+  return static_cast<double>(pinned.bytes() + further_bytes) <= most &&
+         (moved || pinned.share(further_bytes) <= 1 + kRounding);
 }
 
 void Quotas::count_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space,
                        int change) {
   const int64_t bytes = change * static_cast<int64_t>(stripe->header(id).length);
   num_pinned_.fetch_add(static_cast<uint64_t>(change), std::memory_order_relaxed);
+  pinned_slot_bytes_.fetch_add(change * stripe->slot_bytes(id), std::memory_order_relaxed);
   space.pinned_bytes.fetch_add(bytes, std::memory_order_relaxed);
   tenant_of(stripe, id).pinned.add(bytes);
 }

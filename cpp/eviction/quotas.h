@@ -23,9 +23,9 @@ class Account {
   void add(int64_t bytes) { bytes_.fetch_add(bytes, std::memory_order_relaxed); }
   // Estimates the tenant's cluster-wide usage as a fraction of its quota. Returns 0 if the tenant
   // has no quota.
-  double share() const {
+  double share(int64_t further_bytes = 0) const {
     return base_.load(std::memory_order_relaxed) +
-           per_byte_.load(std::memory_order_relaxed) * static_cast<double>(bytes());
+           per_byte_.load(std::memory_order_relaxed) * static_cast<double>(bytes() + further_bytes);
   }
   bool has_quota() const { return per_byte_.load(std::memory_order_relaxed) > 0; }
   // Sets the tenant's cluster-wide quota to `most` bytes. At the last report, the tenant had `used`
@@ -87,6 +87,9 @@ class Quotas {
   // `moved` means that an existing pin is being migrated or restored. Such a pin may exceed the
   // cluster-wide quota.
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
+  // Returns whether the block's tenant would be within those limits with this change to its pins.
+  bool pins_fit(const LockedStripe& stripe, uint32_t id, int64_t further_bytes, bool moved = false);
+  int64_t pinned_slot_bytes() const { return pinned_slot_bytes_.load(std::memory_order_relaxed); }
   void count_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, int change);
   uint64_t num_pinned() const { return num_pinned_.load(std::memory_order_relaxed); }
 
@@ -132,7 +135,7 @@ class Quotas {
   PerStripe<std::vector<Owner>> owners_;
   // This placeholder owns the blocks that have no tenant. Its by_age_ stays empty.
   Tenant nobody_{""};
-  std::atomic<int64_t> payload_bytes_{0};
+  std::atomic<int64_t> payload_bytes_{0}, pinned_slot_bytes_{0};
   std::atomic<uint64_t> num_pinned_{0};
   std::atomic<bool> any_quota_{false};
   mutable std::mutex mutex_;  // Guards the members below.

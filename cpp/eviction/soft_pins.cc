@@ -15,6 +15,7 @@ bool SoftPins::add(const LockedStripe& stripe, uint32_t id, const Namespace& spa
     unlist(ref, pin);
     return false;
   }
+  next_deadline_.store(by_deadline_.begin()->first);
   spaces_[&space].bytes += stripe->header(id).length;
   bytes_ += static_cast<int64_t>(stripe->header(id).length);
   return true;
@@ -32,6 +33,7 @@ void SoftPins::erase(const LockedStripe& stripe, uint32_t id) {
 void SoftPins::unlist(EntryRef ref, Pin pin) {
   pins_.erase(ref);
   by_deadline_.erase({pin.deadline, ref});
+  next_deadline_.store(by_deadline_.empty() ? kNever : by_deadline_.begin()->first);
   const auto at = spaces_.find(pin.space);
   if (at == spaces_.end()) return;
   at->second.by_age.erase({pin.listed, ref});
@@ -42,6 +44,13 @@ uint64_t SoftPins::bytes(const Namespace& space) const {
   const std::lock_guard lock(mutex_);
   const auto at = spaces_.find(&space);
   return at == spaces_.end() ? 0 : at->second.bytes;
+}
+
+uint64_t SoftPins::bytes(const Chooses& chooses) const {
+  const std::lock_guard lock(mutex_);
+  uint64_t sum = 0;
+  for (const auto& [space, its] : spaces_) sum += chooses(*space) ? its.bytes : 0;
+  return sum;
 }
 
 std::vector<Nanos> SoftPins::times_left(std::span<const BlockKey> keys, const Namespace& space,
@@ -58,6 +67,7 @@ std::vector<Nanos> SoftPins::times_left(std::span<const BlockKey> keys, const Na
 }
 
 std::optional<LockedEntry> SoftPins::first_expired(Nanos now) const {
+  if (now < next_deadline_.load()) return std::nullopt;
   while (true) {
     std::unique_lock lock(mutex_);
     if (by_deadline_.empty() || by_deadline_.begin()->first > now) return std::nullopt;
@@ -70,7 +80,8 @@ std::optional<LockedEntry> SoftPins::first_expired(Nanos now) const {
 }
 
 std::optional<LockedEntry> SoftPins::oldest(const Chooses& chooses, Stamp limit) {
-  while (true) {
+  constexpr size_t kCorrectionsMax = 4096;  // A put may be waiting for the result.
+  for (size_t corrected = 0;; ++corrected) {
     std::pair<Stamp, EntryRef> first{kNoStamp, kNoEntry};
     std::unique_lock lock(mutex_);
     for (const auto& [space, its] : spaces_) {
@@ -83,7 +94,7 @@ std::optional<LockedEntry> SoftPins::oldest(const Chooses& chooses, Stamp limit)
     const auto at = pins_.find(first.second);
     if (at == pins_.end() || at->second.listed != first.first) continue;
     const Stamp used = order_.stamp_of(found.stripe, found.id);
-    if (used == first.first) return found;
+    if (used == first.first || (corrected >= kCorrectionsMax && used < limit)) return found;
     auto& by_age = spaces_[at->second.space].by_age;
     auto item = by_age.extract(first);
     item.value().first = at->second.listed = used;

@@ -27,6 +27,8 @@ class SoftPins {
   bool any() const { return bytes() > 0; }
   int64_t bytes() const { return bytes_.load(std::memory_order_relaxed); }
   uint64_t bytes(const Namespace& space) const;
+  using Chooses = std::function<bool(const Namespace&)>;
+  uint64_t bytes(const Chooses& chooses) const;
   // Returns how long each block's pin still lasts, or 0 for a block without one. The list is empty
   // if no block has a pin.
   std::vector<Nanos> times_left(std::span<const BlockKey> keys, const Namespace& space,
@@ -34,7 +36,7 @@ class SoftPins {
 
   std::optional<LockedEntry> first_expired(Nanos now) const;
   // Returns the least recently used block of the chosen namespaces, if it was used before `limit`.
-  using Chooses = std::function<bool(const Namespace&)>;
+  // Right after very many of them were used, it may return a newer one.
   std::optional<LockedEntry> oldest(const Chooses& chooses, Stamp limit);
 
  private:
@@ -53,7 +55,8 @@ class SoftPins {
   const Stripes& stripes_;
   const EvictionOrder& order_;
   std::atomic<int64_t> bytes_{0};
-  mutable std::mutex mutex_;  // Guards the members below.
+  std::atomic<Nanos> next_deadline_{kNever};  // Every put reads this without the mutex.
+  mutable std::mutex mutex_;                  // Guards the members below.
   std::map<EntryRef, Pin> pins_;
   std::set<std::pair<Nanos, EntryRef>> by_deadline_;
   std::map<const Namespace*, OfNamespace> spaces_;  // Only namespaces with pins have an entry.

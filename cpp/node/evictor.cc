@@ -15,9 +15,9 @@ constexpr uint64_t kLowReserveDivisor = 4;
 constexpr Nanos kKeptAtLeast = 1'000 * kMillisecond;
 // A tenant that has used this share of its quota evicts its own blocks, however new they are.
 constexpr double kShareAtQuota = 0.9;
-// Soft pins give way while at most 1/16 of the pool is evictable. That share covers the reserve of
+// Soft pins give way while unpinned blocks fill at most 1/16 of the pool. That share covers the reserve of
 // free slots, so refilling the reserve after a put does not evict the put's own blocks.
-constexpr auto kEvictableShare = static_cast<int64_t>(kReserveShare);
+constexpr auto kUnpinnedShare = static_cast<int64_t>(kReserveShare);
 
 }  // namespace
 
@@ -169,10 +169,9 @@ bool Evictor::evict_around_soft_pins(const Shape& shape, const EvictionLimits& l
 void Evictor::keep_room_for_new_blocks(const Tenant* tenant) {
   const auto is_short = [&] {
     if (tenant == nullptr)
-      return table_.evictable_bytes() * kEvictableShare <=
+      return table_.unpinned_bytes() * kUnpinnedShare <=
              static_cast<int64_t>(pool_.capacity_bytes());
-    return (tenant->dram.bytes() - tenant->pinned.bytes()) * kEvictableShare <=
-           tenant->dram.bytes();
+    return (tenant->dram.bytes() - tenant->pinned.bytes()) * kUnpinnedShare <= tenant->dram.bytes();
   };
   while (is_short()) {
     if (!end_soft_pin(tenant, kNoStamp)) return;
@@ -189,7 +188,7 @@ bool Evictor::end_soft_pin(const Tenant* tenant, Stamp limit) {
 std::optional<LockedEntry> Evictor::next_victim(const Victims::Query& query,
                                                 const EvictionLimits& limits) {
   if (!table_.soft_pins().any()) return victims_.next(query);
-  keep_room_for_new_blocks(query.tenant);
+  if (!limits.spares_soft_pins) keep_room_for_new_blocks(query.tenant);
   // Only a query that covers all blocks of the pool or of a tenant shows that no other is left.
   const bool covers_all = query.any_size || (query.tenant != nullptr && !query.spares_retained);
   while (true) {

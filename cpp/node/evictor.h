@@ -19,7 +19,7 @@ struct EvictionLimits {
   // If true, eviction does not wait for a busy SSD. It drops the victim without saving a copy.
   bool unwritten = false;
   bool only_demotes = false;  // If true, a victim that the SSD tier refuses stays in DRAM.
-  // If true, no soft pin ends merely because all other blocks are newer than `stamp`.
+  // If true, no soft pin ends for this block, which is only a further replica.
   bool spares_soft_pins = false;
 };
 

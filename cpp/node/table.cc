@@ -52,7 +52,7 @@ Status BlockTable::insert(Committing& block, Origin origin, EntryRef* leased) {
     named_puts_.add(stripe, name, content_id_of(block.parts), origin == Origin::kPut,
                     monotonic_now());
   const uint32_t id = add_entry(stripe, name, block, origin);
-  count_evictable(stripe, id, 1);
+  slot_bytes_.fetch_add(stripe->slot_bytes(id), std::memory_order_relaxed);
   count_arrival(block, origin);
   if (leased != nullptr) {
     lease(stripe, id);
@@ -142,6 +142,7 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
 
 void BlockTable::count_arrival(const Committing& block, Origin origin) {
   const Namespace& space = *block.space;
+  num_evictable_.fetch_add(1, std::memory_order_relaxed);
   space.blocks.fetch_add(1);
   namespaces_.note_use(space);
   space.bytes.fetch_add(static_cast<int64_t>(block.length), std::memory_order_relaxed);
@@ -363,6 +364,23 @@ bool BlockTable::end_oldest_soft_pin(const SoftPins::Chooses& chooses, Stamp lim
   const auto oldest = soft_pins_.oldest(chooses, limit);
   if (oldest) end_soft_pin(oldest->stripe, oldest->id);
   return oldest.has_value();
+}
+
+void BlockTable::free_pin_quota(const BlockKey& key, const Namespace& space) {
+  const auto shares_quota = [&](const Namespace& other) {
+    return other.tenant.load() == space.tenant.load();
+  };
+  const auto would_help = [&] {
+    const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
+    if (id == kNotHere || stripe->entry(id).pinned()) return false;
+    const auto length = static_cast<int64_t>(stripe->header(id).length);
+    return !quotas_.pins_fit(stripe, id, length) &&
+           quotas_.pins_fit(stripe, id,
+                            length - static_cast<int64_t>(soft_pins_.bytes(shares_quota)));
+  };
+  while (soft_pins_.any() && would_help()) {
+    if (!end_oldest_soft_pin(shares_quota)) return;
+  }
 }
 
 bool BlockTable::keep(const BlockKey& key, const Namespace& space, bool kept, bool moved) {
@@ -605,7 +623,8 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   if (!demoted)
     log_.add_eviction_record(stripe, entry.key, space, cause_of(reason, eviction_class));
   if (evicted) space.dram_evictions.fetch_add(1, std::memory_order_relaxed);
-  if (!entry.busy()) count_evictable(stripe, id, -1);
+  if (!entry.busy()) num_evictable_.fetch_sub(1, std::memory_order_relaxed);
+  slot_bytes_.fetch_sub(stripe->slot_bytes(id), std::memory_order_relaxed);
   if (entry.has(Entry::kSoftPinned)) soft_pins_.erase(stripe, id);
   if (entry.pinned()) quotas_.count_pin(stripe, id, space, -1);
   planned_.erase(stripe, id);
@@ -639,13 +658,13 @@ Cause BlockTable::cause_of(Reason reason, EvictionClass eviction_class) const {
 
 void BlockTable::become_busy(const LockedStripe& stripe, uint32_t id) {
   if (stripe->entry(id).busy()) return;
-  count_evictable(stripe, id, -1);
+  num_evictable_.fetch_sub(1, std::memory_order_relaxed);
   count_busy(stripe, id, 1);
 }
 
 void BlockTable::become_idle(const LockedStripe& stripe, uint32_t id) {
   if (stripe->entry(id).busy()) return;
-  count_evictable(stripe, id, 1);
+  num_evictable_.fetch_add(1, std::memory_order_relaxed);
   count_busy(stripe, id, -1);
   quotas_.list(stripe, id);
   if (stripe->entry(id).has(Entry::kParked)) order_.unpark(stripe, id);
@@ -655,13 +674,6 @@ void BlockTable::count_busy(const LockedStripe& stripe, uint32_t id, int change)
   const auto bytes = static_cast<int64_t>(stripe->header(id).length);
   busy_bytes_.fetch_add(change * bytes, std::memory_order_relaxed);
   order_.count_busy(stripe, id, change);
-}
-
-void BlockTable::count_evictable(const LockedStripe& stripe, uint32_t id, int change) {
-  const Shape shape = shape_in(stripe->entry(id).size_class, stripe->header(id).length);
-  num_evictable_.fetch_add(change, std::memory_order_relaxed);
-  evictable_bytes_.fetch_add(change * static_cast<int64_t>(shape_bytes(shape)),
-                             std::memory_order_relaxed);
 }
 
 }  // namespace kvstore

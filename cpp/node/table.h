@@ -127,6 +127,8 @@ class BlockTable {
   void end_soft_pin(const LockedStripe& stripe, uint32_t id);  // The block need not have one.
   // Ends the pin that SoftPins::oldest() finds, and returns whether there was one.
   bool end_oldest_soft_pin(const SoftPins::Chooses& chooses, Stamp limit = kNoStamp);
+  // Ends as many of the tenant's soft pins as another pin on this block needs, if that is enough.
+  void free_pin_quota(const BlockKey& key, const Namespace& space);
   const SoftPins& soft_pins() const { return soft_pins_; }
   // Sets or releases a persistent pin. Returns false if the block is not in DRAM, the pin is
   // refused, or there is no pin to release.
@@ -198,8 +200,10 @@ class BlockTable {
   BlockCounters& counters() { return counters_; }
   uint64_t num_leased() const { return num_leased_.load(std::memory_order_relaxed); }
   int64_t num_evictable() const { return num_evictable_.load(std::memory_order_relaxed); }
-  // Returns the total bytes of the slots whose blocks are neither leased nor pinned.
-  int64_t evictable_bytes() const { return evictable_bytes_.load(std::memory_order_relaxed); }
+  // Returns the total bytes of the slots whose blocks are committed and not pinned.
+  int64_t unpinned_bytes() const {
+    return slot_bytes_.load(std::memory_order_relaxed) - quotas_.pinned_slot_bytes();
+  }
   // Returns the total bytes of the blocks that are leased or pinned.
   int64_t busy_bytes() const { return busy_bytes_.load(); }
   uint64_t hot_bytes() const { return hot_bytes_.load(std::memory_order_relaxed); }
@@ -231,7 +235,6 @@ class BlockTable {
   void become_busy(const LockedStripe& stripe, uint32_t id);
   void become_idle(const LockedStripe& stripe, uint32_t id);
   void count_busy(const LockedStripe& stripe, uint32_t id, int change);
-  void count_evictable(const LockedStripe& stripe, uint32_t id, int change);
 
   Pool& pool_;
   const Stripes& stripes_;
@@ -247,7 +250,7 @@ class BlockTable {
   NamedPutLog named_puts_;
   SoftPins soft_pins_{stripes_, order_};
   alignas(64) std::atomic<int64_t> num_evictable_{0};
-  std::atomic<int64_t> evictable_bytes_{0}, busy_bytes_{0};
+  std::atomic<int64_t> slot_bytes_{0}, busy_bytes_{0};
   std::atomic<uint64_t> num_leased_{0}, hot_bytes_{0};
   std::atomic<bool> evicting_{false};
   // clear() frees a large namespace in the background. `sweeps_requested_` is the number of such

@@ -460,15 +460,8 @@ bool LocalTransport::pin(const BlockKey& key, bool keep, PinLimit limit) {
   const Namespace& space = session_->space();
   const Nanos deadline = limit.ttl > 0 ? later(monotonic_now(), limit.ttl) : 0;
   if (limit.ttl > 0 && limit.soft) return blocks.table.pin_softly(key, space, deadline);
-  const auto shares_quota = [&](const Namespace& other) {
-    return label_of(other).tenant == label_of(space).tenant;
-  };
-  while (!(limit.ttl > 0 ? session_->pin_until(key, deadline) : session_->pin(key, keep))) {
-    if (blocks.table.tier_of(blocks.stripes.name(key, space)) != TierKind::kMemory ||
-        !blocks.table.end_oldest_soft_pin(shares_quota))
-      return false;
-  }
-  return true;
+  blocks.table.free_pin_quota(key, space);
+  return limit.ttl > 0 ? session_->pin_until(key, deadline) : session_->pin(key, keep);
 }
 
 uint32_t LocalTransport::clear(uint32_t to) {

@@ -195,6 +195,9 @@ class alignas(64) Stripe {
   Entry& entry(uint32_t id) const { return chunks_[id / kChunk][id % kChunk]; }
   EntryRef ref(uint32_t id) const { return number << kEntryBits | id; }
   const SlotHeader& header(uint32_t id) const { return segment_.header(entry(id).slot); }
+  int64_t slot_bytes(uint32_t id) const {
+    return static_cast<int64_t>(shape_bytes(shape_in(entry(id).size_class, header(id).length)));
+  }
   uint64_t hash(uint32_t id) const { return hash_key(entry(id).key, seed_); }
   std::string text(uint32_t id) const { return texts_.contains(id) ? texts_.at(id) : ""; }
   void for_each_live(auto&& visit) const {

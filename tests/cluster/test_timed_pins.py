@@ -99,6 +99,8 @@ def test_a_hard_pin_ends_only_the_soft_pins_whose_quota_it_needs(cluster):
     made, objects, value = cluster.store(), cluster.objects(), bytes(MIB // 4)
     assert objects.put_batch(list("abcd"), [value] * 4, soft(None)) == 0
     assert objects.put("hard", value, ReplicateConfig(with_hard_pin=True)) == 0
+    assert (made.usage().pinned_blocks, made.usage().pins_refused) == (4, 0)
+    assert objects.put("too large", value * 4, ReplicateConfig(with_hard_pin=True)) != 0
     assert made.usage().pinned_blocks == 4
 
 

@@ -26,17 +26,19 @@ class Touches:
         self._store = store
         self._sender = ThreadPoolExecutor(1, "kvstore-touch")
         self._lock = threading.Lock()
-        # The lock guards this ordered set, whose last name is the most recently used.
+        # The lock guards the rest. The last name of this ordered set is the most recently used.
         self._waiting: dict[str | bytes, None] = {}
+        self._is_submitted = False
 
     def add(self, names: Sequence[str | bytes]) -> None:
         """Queues a touch. Earlier names count as newer, so that a prompt loses its end first."""
         with self._lock:
             waiting = self._waiting
-            if names and not waiting:
+            if names and not self._is_submitted:
                 # The executor refuses work once the client or the interpreter is shutting down.
                 with contextlib.suppress(RuntimeError):
                     self._sender.submit(self._send)
+                    self._is_submitted = True
             for name in reversed(names):
                 waiting[name] = waiting.pop(name, None)
             excess = max(0, len(waiting) - _core.BATCH_BLOCKS_MAX)
@@ -50,5 +52,6 @@ class Touches:
     def _send(self) -> None:
         with self._lock:
             names, self._waiting = self._waiting, {}
+            self._is_submitted = False
         with contextlib.suppress(kvstore.KvstoreError):
             self._store.touch(list(reversed(names)))
