@@ -47,7 +47,8 @@ bool Admission::admits(uint64_t name, bool reused, bool tier_full, Nanos now) {
 bool Admission::spend(uint64_t bytes, Nanos now) {
   if (bytes_per_ns_ == 0) return true;
   const std::lock_guard lock(mutex_);
-  if (balance(now) < static_cast<double>(bytes)) return false;
+  // A block that exceeds even a full balance leaves a debt, or it could never be written.
+  if (balance(now) < std::min(balance_max_, static_cast<double>(bytes))) return false;
   balance_ -= static_cast<double>(bytes);
   return true;
 }

@@ -137,11 +137,15 @@ std::shared_ptr<DiskMemory> DiskMemoryPool::take(size_t bytes) {
 
 void DiskMemoryPool::give(std::unique_ptr<DiskMemory> memory) {
   if (memory->bytes().size() > kept_max_) return;
-  const std::lock_guard lock(mutex_);
+  std::unique_lock lock(mutex_);
   // The oldest buffers make room, because their sizes may no longer be in demand.
   while (kept_ + memory->bytes().size() > kept_max_) {
-    kept_ -= spare_.front()->bytes().size();
+    std::unique_ptr<DiskMemory> oldest = std::move(spare_.front());
     spare_.erase(spare_.begin());
+    kept_ -= oldest->bytes().size();
+    lock.unlock();  // Returning the pages to the OS is slow.
+    oldest.reset();
+    lock.lock();
   }
   kept_ += memory->bytes().size();
   spare_.push_back(std::move(memory));

@@ -31,7 +31,7 @@ std::unique_ptr<Disks> Disks::open(const DiskOptions& options, std::string* erro
     *error = "an SSD tier cannot have more than " + std::to_string(kDisksMax) + " folders";
     return nullptr;
   }
-  std::unique_ptr<Disks> tier(new Disks());
+  std::unique_ptr<Disks> tier(new Disks(options.folders.size()));
   bool all_dead = true;
   for (const std::string& folder : options.folders) {
     DiskFile::Failure failure;
@@ -87,33 +87,42 @@ std::optional<Regions::Room> Disks::reserve(uint64_t length, uint32_t stream, bo
 }
 
 std::optional<Regions::Room> Disks::find_room(uint64_t length, uint32_t stream, bool* later) {
-  if (size() == 1) return disks_[0]->reserve(length, stream, true, later);
+  using enum Regions::Reach;
+  if (size() == 1) return disks_[0]->reserve(length, stream, kEvictions, later);
   const std::lock_guard lock(mutex_);
   size_t& filling = filling_[stream];
-  if (auto room = disks_[filling]->reserve(length, stream, false, later)) return room;
+  if (auto room = disks_[filling]->reserve(length, stream, kOpenBuffers, later)) return room;
   // Choose the next disk to write to, round-robin among those with free space. If all disks are
   // full, choose the one with the oldest blocks, so that those blocks are evicted first.
   std::vector<std::pair<Stamp, size_t>> turns;
   for (size_t step = 1; step <= size(); ++step) {
     const Regions& disk = *disks_[(filling + step) % size()];
-    turns.emplace_back(disk.free_bytes() > 0 ? 0 : disk.next_victim(), step);
+    turns.emplace_back(disk.free_bytes() >= length ? 0 : disk.next_victim(), step);
   }
   std::ranges::sort(turns);
   // Disks with free space are tried first, so a newly added disk fills up before any disk evicts.
+  // A large block may need evictions of its own. If no disk has room, only the first one begins them.
+  const uint64_t progress = catch_ups() + switches();
   for (const bool needs_space : {true, false}) {
-    for (const auto& [oldest, step] : turns) {
-      const size_t next = (filling + step) % size();
-      if (needs_space && !has_space(disks_[next])) continue;
-      bool behind = false;
-      if (auto room = disks_[next]->reserve(length, stream, true, &behind)) {
-        filling = next;
-        *later = false;
-        return room;
+    for (const Regions::Reach reach : {kReadyRegions, kEvictions}) {
+      if (reach == kEvictions && std::ranges::any_of(disks_, &Regions::evicts_for_split)) break;
+      for (const auto& [oldest, step] : turns) {
+        const size_t next = (filling + step) % size();
+        if (needs_space && (!has_space(disks_[next]) || disks_[next]->free_bytes() < length))
+          continue;
+        bool behind = false;
+        if (auto room = disks_[next]->reserve(length, stream, reach, &behind)) {
+          filling = next;
+          *later = false;
+          return room;
+        }
+        *later |= behind;
+        if (behind && reach == kEvictions) break;
       }
-      *later |= behind;
     }
     if (*later) break;
   }
+  if (*later) postponed_at_.store(progress);
   return std::nullopt;
 }
 
@@ -150,6 +159,8 @@ uint64_t Disks::free_bytes() const {
 }
 
 bool Disks::behind() const {
+  if (postponed_at_.load() == catch_ups() + switches()) return true;
+  if (std::ranges::any_of(disks_, &Regions::evicts_for_split)) return true;
   // New blocks go to disks with free space. While there is such a disk, ignore the full disks.
   const bool needs_space = std::ranges::any_of(disks_, has_space);
   bool any = false;
@@ -161,13 +172,14 @@ bool Disks::behind() const {
   return any;
 }
 
-uint64_t Disks::bytes_to_save() const {
-  uint64_t regions = 0;
+std::vector<uint64_t> Disks::bytes_to_save() const {
+  std::vector<uint64_t> rooms(size());
   for (const auto& disk : disks_) {
     const uint64_t all = disk->file().num_regions();
-    if (disk->on()) regions += all - all / kReclaimableShare - kSpareRegions;
+    if (disk->on())
+      rooms[disk->number()] = (all - all / kReclaimableShare - kSpareRegions) * region_bytes();
   }
-  return regions * region_bytes();
+  return rooms;
 }
 
 std::optional<uint64_t> Disks::room_for(uint64_t length) const {
@@ -176,7 +188,7 @@ std::optional<uint64_t> Disks::room_for(uint64_t length) const {
   if (bytes > rule.block_max()) return std::nullopt;
   // Whole blocks leave the remainder of a region unused, and splitting bounds that waste.
   const uint64_t unused = std::min(rule.region_bytes % bytes, rule.whole_max());
-  return bytes + bytes * unused / (rule.region_bytes - unused);
+  return bytes + std::min(bytes, rule.region_bytes) * unused / (rule.region_bytes - unused);
 }
 
 void Disks::seal() {

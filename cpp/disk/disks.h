@@ -75,8 +75,8 @@ class Disks {
   // count to see whether the disks are making progress.
   uint64_t catch_ups() const { return common_->catch_ups.load(); }
   // At shutdown, the node saves blocks from DRAM to SSD. This function returns how many bytes it
-  // can save before those blocks start to evict each other.
-  uint64_t bytes_to_save() const;
+  // can save on each disk before those blocks start to evict each other.
+  std::vector<uint64_t> bytes_to_save() const;
   // Estimates how much of that room a block takes, or returns nullopt if the block is too large.
   std::optional<uint64_t> room_for(uint64_t length) const;
   void seal();  // Makes every later reserve() fail.
@@ -158,7 +158,7 @@ class Disks {
   std::string audit(uint64_t known) const;
 
  private:
-  Disks() = default;
+  explicit Disks(size_t num_disks) : common_(std::make_shared<DisksCommon>(num_disks)) {}
   std::optional<Regions::Room> find_room(uint64_t length, uint32_t stream, bool* later);
   bool fits(uint64_t bytes);
   bool wait_for_journals(Nanos deadline);
@@ -172,7 +172,7 @@ class Disks {
   void note_peers(const std::set<std::string>& known,
                   const std::vector<std::optional<JournalTable>>& heads);
 
-  const std::shared_ptr<DisksCommon> common_ = std::make_shared<DisksCommon>();
+  const std::shared_ptr<DisksCommon> common_;
   std::vector<std::unique_ptr<Regions>> disks_;
   std::vector<std::string> missing_;
   std::unique_ptr<Admission> admission_;
@@ -182,6 +182,9 @@ class Disks {
   bool unjournaled_ = false;
   std::atomic<uint64_t> passed_over_{0};
   std::atomic<uint64_t> num_refused_{0};
+  // A block may have to wait for one disk while others are idle. This is the sum of catch_ups() and
+  // switches() when a block was last told to retry.
+  std::atomic<uint64_t> postponed_at_{UINT64_MAX};
   std::atomic<bool> reported_too_large_{false};
 
   mutable std::mutex mutex_;

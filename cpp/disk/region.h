@@ -127,6 +127,7 @@ struct DiskRegion {
   // `memory` is the write buffer. It has the same layout as the region on disk, unless it holds a
   // split block. It exists only in the states kFilling, kWriting and kLost.
   std::shared_ptr<DiskMemory> memory;
+  uint64_t buffer_bytes = 0;  // This much of the buffer is the region's own.
   Gaps gaps;
   // `unwritten` lists the byte ranges of the write buffer that still have to be written to disk.
   std::vector<Write> unwritten;

@@ -23,7 +23,7 @@ struct StampClock {
 struct RegionTable {
   // This struct says which part of a split block (split_blocks.h) a line describes.
   struct Fragment {
-    // The id is the generation in which the first fragment's region took the block. No fragment's
+    // A new block's id is the generation in which the first fragment's region took the block. No fragment's
     // region has a lower generation, so an id is not reused while the journal lists one of them.
     uint64_t id = 0;
     uint64_t start = 0, block_length = 0;

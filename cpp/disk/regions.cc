@@ -10,8 +10,7 @@ namespace kvstore {
 namespace {
 
 constexpr uint32_t kNoRegion = UINT32_MAX;
-// A disk normally has at most kWriteBuffersMax write buffers. Each buffer is the size of one
-// region.
+// A disk normally starts no write buffer while it buffers as many bytes as this many regions have.
 constexpr uint32_t kWriteBuffersMax = 3;
 // A region is written in pieces of this size, so that reads and journal writes do not queue behind
 // a whole region.
@@ -79,7 +78,7 @@ Regions::~Regions() {
 
 // ---- write -------------------------------------------------------------------------------------
 
-std::optional<Regions::Room> Regions::reserve(uint64_t length, uint32_t stream, bool may_begin,
+std::optional<Regions::Room> Regions::reserve(uint64_t length, uint32_t stream, Reach reach,
                                               bool* later) {
   *later = false;
   const uint64_t bytes = disk_aligned(length);
@@ -95,7 +94,8 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, uint32_t stream, 
     if (!room) room = take_room(filling_[stream], length);
     if (!room) set_aside(stream, &out);
     try {
-      if (!room && may_begin && !at_buffer_limit()) room = reserve_in_ready(stream, length);
+      const bool may_begin = reach != Reach::kOpenBuffers;
+      if (!room && may_begin && !at_buffer_limit()) room = reserve_in_ready(stream, length, reach);
       *later = !room && may_begin;
     } catch (const std::bad_alloc&) {
       // Do not rethrow: `out` may hold disk writes that must still be submitted.
@@ -120,7 +120,7 @@ std::optional<Regions::Room> Regions::take_room(uint32_t number, uint64_t length
 // its own buffer, so the limit grows with the number of active streams.
 bool Regions::at_buffer_limit() const {
   const auto idle = std::ranges::count(std::span(filling_).first(kStreamsMax), kNoRegion);
-  return num_write_buffers_ + 1 >=
+  return buffer_bytes_ / file_->region_bytes() + 1 >=
          kWriteBuffersMax + std::max(1U, kStreamsMax - static_cast<uint32_t>(idle));
 }
 
@@ -129,15 +129,27 @@ uint64_t Regions::smallest_block() const {
   return bytes == UINT64_MAX ? kDiskAlign : std::max(bytes, kDiskAlign);
 }
 
-std::optional<Regions::Room> Regions::reserve_in_ready(uint32_t stream, uint64_t length) {
+std::optional<Regions::Room> Regions::reserve_in_ready(uint32_t stream, uint64_t length,
+                                                       Reach reach) {
   const uint64_t bytes = disk_aligned(length);
   Region::Gaps gaps = ready_gaps(0, bytes);
   if (gaps.empty()) return std::nullopt;
-  if (gaps.rbegin()->bytes < bytes) return reserve_split(length);
+  if (gaps.rbegin()->bytes < bytes) return reserve_split(length, reach);
   regions_[ready_.front()].prepare(1);
   filling_[stream] =
       open_region(std::move(gaps), common_->memories->take(file_->region_bytes()), bytes);
+  count_buffer(regions_[filling_[stream]], file_->region_bytes());
   return take_room(filling_[stream], length);
+}
+
+void Regions::count_buffer(Region& region, uint64_t bytes) {
+  region.buffer_bytes += bytes;
+  buffer_bytes_ += bytes;
+}
+
+void Regions::release_buffer(Region& region) {
+  region.memory.reset();
+  buffer_bytes_ -= std::exchange(region.buffer_bytes, 0);
 }
 
 // Returns the gaps of ready_[index], or none if there is no such region. Regions whose gaps are of no
@@ -172,7 +184,6 @@ uint32_t Regions::open_region(Region::Gaps gaps, std::shared_ptr<DiskMemory> mem
   region.gaps = std::move(gaps);
   region.next_position = 0;
   smallest_ = {block_bytes, smallest_[0]};
-  ++num_write_buffers_;
   return number;
 }
 
@@ -329,8 +340,7 @@ void Regions::written(const Writing& writing) {
   }
   usage_.written_bytes += writing.started_bytes;
   region.written_generation = region.generation;
-  region.memory.reset();
-  --num_write_buffers_;
+  release_buffer(region);
   ++common_->catch_ups;
   note_region(writing.region);
   needs_data_sync_ = true;
@@ -402,7 +412,7 @@ uint64_t Regions::free_bytes() const {
 
 bool Regions::behind() const {
   const std::lock_guard lock(mutex_);
-  return on() && is_in_use_ && (ready_.empty() || wanted_room_ != 0 || at_buffer_limit());
+  return on() && is_in_use_ && (ready_.empty() || at_buffer_limit());
 }
 
 // ---- find --------------------------------------------------------------------------------------
@@ -543,7 +553,7 @@ void Regions::set_room(uint32_t number, uint64_t bytes) {
 }
 
 bool Regions::has_room_ahead() const {
-  if (room_bytes_ < wanted_room_) return false;
+  if (room_bytes_ < std::max(wanted_room_, room_for_splits())) return false;
   return room_bytes_ > (kFreeAhead - 1) * file_->region_bytes() + room_for_splits() ||
          ready_.size() + leaving_.size() >= kRegionsAheadMax;
 }
@@ -630,8 +640,8 @@ void Regions::make_ready(uint32_t number) {
   if (region.has_spared) note_region(number);
   ready_.push_back(number);
   leaving_.erase(std::ranges::find(leaving_, number));
-  if (std::exchange(region.state, State::kReady) == State::kLost) --num_write_buffers_;
-  region.memory.reset();
+  region.state = State::kReady;
+  release_buffer(region);
   ++common_->catch_ups;
   if (region.live > 0) return;
   order_.withdraw(number);
@@ -671,7 +681,7 @@ std::string Regions::audit() const {
   const std::lock_guard lock(mutex_);
   uint64_t live = 0;
   uint64_t bytes = 0;
-  uint32_t in_memory = 0;
+  uint64_t in_memory = 0;
   std::map<uint32_t, uint64_t> bytes_of_split;
   for (const Region& region : regions_) {
     uint32_t of_region = 0;
@@ -683,13 +693,13 @@ std::string Regions::audit() const {
       if (place.split != 0) bytes_of_split[place.split] += place.length;
     }
     if (of_region != region.live) return "a region's blocks are miscounted";
-    in_memory += region.memory == nullptr ? 0 : 1;
+    in_memory += region.memory == nullptr ? 0 : region.buffer_bytes;
   }
   for (const auto& [split, found] : bytes_of_split) {
     if (found != splits_.at(split).length) return "a split block lacks a fragment";
     ++live;
   }
-  if (in_memory != num_write_buffers_) return "regions in memory are miscounted";
+  if (in_memory != buffer_bytes_) return "regions in memory are miscounted";
   if (live != usage_.blocks || bytes != usage_.bytes) return "blocks on disk are miscounted";
   return order_.audit();
 }

@@ -107,13 +107,14 @@ struct DiskUsage {
 
 // DisksCommon holds the state that all disks of the SSD tier share.
 struct DisksCommon {
+  explicit DisksCommon(size_t num_disks)
+      : memories(std::make_shared<DiskMemoryPool>(num_disks * 4 * kRegionBytesMax)) {}
   void want_work();
   void wait_for_work(Nanos until);
   void follow(const PlanTerms& terms);
   std::optional<PlanTerms> plan_is_active();
 
-  const std::shared_ptr<DiskMemoryPool> memories =
-      std::make_shared<DiskMemoryPool>(uint64_t{256} << 20);
+  const std::shared_ptr<DiskMemoryPool> memories;
   // `clock` converts last-access times to wall-clock time. It does not change after startup.
   StampClock clock;
   std::atomic<uint64_t> last_generation{0};
@@ -144,10 +145,13 @@ class Regions {
     std::span<uint8_t> memory;
     std::shared_ptr<DiskMemory> owner;
   };
-  // Reserves space for a block in a write buffer. `may_begin` allows the call to start a new
-  // buffer. On failure, it returns nullopt, and `*later` says whether to retry.
+  // Reach says where reserve() may look for space. Each value includes the earlier ones.
+  enum class Reach : uint8_t { kOpenBuffers, kReadyRegions, kEvictions };
+  // Reserves space for a block in a write buffer. On failure, it returns nullopt, and `*later` says
+  // whether to retry.
   // REQUIRES: the block is no larger than rule().block_max().
-  std::optional<Room> reserve(uint64_t length, uint32_t stream, bool may_begin, bool* later);
+  std::optional<Room> reserve(uint64_t length, uint32_t stream, Reach reach, bool* later);
+  bool evicts_for_split() const;  // Returns whether the disk is making room for a waiting block.
   // Makes a reserved block readable. If memory runs out, it aborts the block and returns false.
   bool commit(DiskRef ref, BlockRecord record);
   void abort(DiskRef ref);
@@ -316,9 +320,11 @@ class Regions {
   std::optional<Room> take_room(uint32_t number, uint64_t length);
   // Returns the on-disk size of the smallest block that was added recently.
   uint64_t smallest_block() const;
-  std::optional<Room> reserve_in_ready(uint32_t stream, uint64_t length);
+  std::optional<Room> reserve_in_ready(uint32_t stream, uint64_t length, Reach reach);
   Region::Gaps ready_gaps(size_t index, uint64_t block_bytes);
   uint32_t open_region(Region::Gaps gaps, std::shared_ptr<DiskMemory> memory, uint64_t block_bytes);
+  void count_buffer(Region& region, uint64_t bytes);
+  void release_buffer(Region& region);
   void end_reservation(DiskRef ref, Requests* out);
   void set_aside(uint32_t stream, Requests* out);
   void end_region(uint32_t stream, Requests* out);
@@ -346,7 +352,7 @@ class Regions {
     for (const auto& fragment : splits_.at(place_at(given).split).fragments) visit(fragment.at);
   }
   // The next three methods are defined in regions_split.cc.
-  std::optional<Room> reserve_split(uint64_t length);
+  std::optional<Room> reserve_split(uint64_t length, Reach reach);
   uint64_t ready_bytes() const;
   uint64_t room_for_splits() const;
   void turn_off(const std::string& why, int error = 0);
@@ -423,8 +429,8 @@ class Regions {
   // `is_packing_` is true while a region is being compacted. Only one is compacted at a time,
   // because each needs a buffer.
   bool is_packing_ = false;
-  uint32_t num_write_buffers_ = 0;
-  uint32_t num_unused_ = 0;  // `num_unused_` counts the regions that have never been written.
+  uint64_t buffer_bytes_ = 0;  // This is the sum of the regions' `buffer_bytes`.
+  uint32_t num_unused_ = 0;    // `num_unused_` counts the regions that have never been written.
   std::vector<JournalChange> changes_;
   std::vector<std::string> log_messages_;
   // `taken_` is the sequence number of the last journal transaction that next_batch() returned.

@@ -39,12 +39,20 @@ std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
 void remap_to_new_regions(uint64_t begin, RegionTable table, uint64_t to_bytes,
                           std::map<uint32_t, RegionTable>* cut) {
   for (RegionTable::Line& line : table.lines) {
-    const uint64_t at = begin + line.offset;
-    RegionTable& into = (*cut)[static_cast<uint32_t>(at / to_bytes)];
-    into.generation = std::max(into.generation, table.generation);
-    into.lines.push_back({static_cast<uint32_t>(into.lines.size()),
-                          static_cast<uint32_t>(at % to_bytes), std::move(line.record),
-                          line.fragment});
+    uint64_t at = begin + line.offset;
+    const uint64_t length = line.record.length, end = at + length;
+    // A block that now crosses the end of a region is split there. Its generation and its page make
+    // the id unique, and the highest bit sets it apart from the ids of new blocks.
+    if (!line.is_fragment() && at % to_bytes + length > to_bytes)
+      line.fragment = {uint64_t{1} << 63 | table.generation << 32 | at / kDiskAlign, 0, length};
+    for (; at < end; at += line.record.length) {
+      line.record.length = std::min(end - at, to_bytes - at % to_bytes);
+      RegionTable& into = (*cut)[static_cast<uint32_t>(at / to_bytes)];
+      into.generation = std::max(into.generation, table.generation);
+      into.lines.push_back({static_cast<uint32_t>(into.lines.size()),
+                            static_cast<uint32_t>(at % to_bytes), line.record, line.fragment});
+      line.fragment.start += line.record.length;
+    }
   }
 }
 

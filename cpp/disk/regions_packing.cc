@@ -64,7 +64,7 @@ void Regions::write_packed(std::span<const DiskFound> blocks, std::shared_ptr<Di
     Region& region = regions_[number];
     region.unwritten = {{bytes, 0}};
     region.memory = std::move(memory);
-    ++num_write_buffers_;
+    count_buffer(region, file_->region_bytes());
     for (const DiskFound& block : blocks) region.places[block.ref.position].offset = block.offset;
     leaving_.erase(std::ranges::find(leaving_, number));
     write_out(number, &out);

@@ -9,7 +9,7 @@
 
 namespace kvstore {
 
-std::optional<Regions::Room> Regions::reserve_split(uint64_t length) {
+std::optional<Regions::Room> Regions::reserve_split(uint64_t length, Reach reach) {
   if (wanted_room_ != 0) return std::nullopt;
   split_bytes_ = disk_aligned(length);
   SplitBlocks::Split planned{0, length, {}};
@@ -18,6 +18,7 @@ std::optional<Regions::Room> Regions::reserve_split(uint64_t length) {
     const size_t index = gaps.size(), num_before = planned.fragments.size();
     const Region::Gaps& found = gaps.emplace_back(ready_gaps(index, split_bytes_));
     if (found.empty()) {
+      if (reach != Reach::kEvictions) return std::nullopt;
       wanted_room_ = ready_bytes() + length - start;
       common_->want_work();
       return std::nullopt;
@@ -39,11 +40,17 @@ std::optional<Regions::Room> Regions::reserve_split(uint64_t length) {
   for (auto& [start, bytes, at] : split.fragments) {
     at.position = *regions_[at.region].reserve(disk_aligned(bytes), start);
     place_at(at).split = number;
+    count_buffer(regions_[at.region], bytes);
   }
   const Block first = split.fragments.front().at;
   split.id = regions_[first.region].generation;
   return Room{
       {split.id, first.region, first.position, number_}, memory->bytes().first(length), memory};
+}
+
+bool Regions::evicts_for_split() const {
+  const std::lock_guard lock(mutex_);
+  return on() && wanted_room_ != 0;
 }
 
 uint64_t Regions::ready_bytes() const {

@@ -321,9 +321,10 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
   std::ranges::sort(by_age, std::greater());
   // Save the newest blocks first, as far as they fit on the SSD. Further writes would overwrite
   // what we have just saved.
-  uint64_t room = disks_->bytes_to_save();
+  std::vector<uint64_t> rooms = disks_->bytes_to_save();
   for (const auto& [stamp, ref, bytes] : by_age) {
     if (monotonic_now() >= deadline) break;
+    uint64_t& room = *std::ranges::max_element(rooms);
     if (bytes > room) continue;
     room -= bytes;
     while (monotonic_now() < deadline && disks_->on() && !blocks.evictor.write_back(ref))

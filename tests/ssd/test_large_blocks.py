@@ -96,6 +96,35 @@ def test_a_larger_disk_keeps_split_blocks_and_a_smaller_one_only_whole_ones(open
             assert read_all(store) == kept
 
 
+@pytest.mark.parametrize("length", [700_001, LARGE])
+def test_smaller_regions_split_the_blocks_that_cross_their_ends(opened, length):
+    with opened(ssd_capacity="128MiB") as store:
+        put(store, names(8), length)
+    for _ in range(2):
+        with opened(ssd_capacity="120MiB") as store:
+            assert read_all(store) == set(names(8))
+
+
+@pytest.mark.slow
+def test_only_one_disk_evicts_for_a_large_block(opened, tmp_path):
+    with opened(ssd=[tmp_path / name for name in "abcd"], ssd_capacity="32MiB") as store:
+        put(store, names(160), MIB)
+        put(store, ["large"], 11 * MIB)
+        put(store, names(12, 1000), MIB)
+        assert store.match_prefix(["large"]).on_disk == 1
+        assert store.usage().ssd_bytes > 100 * MIB
+
+
+@pytest.mark.slow
+def test_a_clean_stop_saves_no_more_large_blocks_than_each_disk_holds(opened, tmp_path):
+    tiers = {"dram": "140MiB", "ssd": [tmp_path / name for name in "abcd"], "ssd_capacity": "32MiB"}
+    with opened(**tiers) as store:
+        put(store, names(10), 11 * MIB)
+        assert store.pin(names(8), keep=True) == 8
+    with opened(**tiers) as store:
+        assert {entry.text for entry in store.list() if entry.kept} == set(names(8))
+
+
 def test_a_block_of_most_of_the_disk_displaces_the_others(opened):
     with opened(ssd_capacity="16MiB") as store:
         put(store, names(400))
