@@ -66,30 +66,85 @@ void Prefetcher::run() {
     std::unique_lock lock(mutex_);
     wake_.wait(lock, [this] { return stopping_.load() || !waiting_.empty(); });
     if (stopping_.load()) return;
-    Batch batch = std::move(waiting_.front());
-    waiting_.pop_front();
-    num_waiting_keys_ -= batch.chain.size();
     lock.unlock();
     try {
-      promote(std::move(batch));
+      if (!serve_next() && !drop_aborted() && !serve_early())
+        std::this_thread::sleep_for(kUnreadPollInterval);
     } catch (const std::bad_alloc&) {
-      continue;  // Prefetching is optional; the get will promote these blocks itself.
+      // Prefetching is optional; the gets will promote these blocks themselves.
+      lock.lock();
+      while (!waiting_.empty()) pop_waiting();
     }
   }
 }
 
-void Prefetcher::promote(Batch batch) {
-  const CallLimits limits{batch.since + kPrefetchTtl, &stopping_};
-  for (keep_demoted(&batch); !has_room(batch.bytes); keep_demoted(&batch)) {
-    if (early_end(limits) != Status::kOk || give_way() >= batch.request) return;
-    std::this_thread::sleep_for(kUnreadPollInterval);
+// REQUIRES: mutex_ is held.
+void Prefetcher::pop_waiting() {
+  num_waiting_keys_ -= waiting_.front().chain.size();
+  waiting_.pop_front();
+}
+
+bool Prefetcher::serve_next() {
+  std::unique_lock lock(mutex_);
+  Batch& next = waiting_.front();
+  lock.unlock();
+  if (monotonic_now() < next.since + kPrefetchTtl) {
+    keep_demoted(&next);
+    if (!has_room(next.bytes)) return false;
+    promote(next, &unread_);
+    if (next.bytes > 0) moved_at_ = monotonic_now();
   }
-  if (limits.passed()) return;
+  lock.lock();
+  pop_waiting();
+  return true;
+}
+
+bool Prefetcher::drop_aborted() {
+  const Nanos long_ago = monotonic_now() - timing.member.unread_prefetch;
+  const auto is_aborted = [&](const Batch& batch) {
+    return batch.since <= long_ago && batch.request < newest_read_;
+  };
+  // While the queue moves, the read of an early request says nothing about the others.
+  if (moved_at_ > long_ago) early_.clear();
+  for (Batch& batch : early_) {
+    if (keep_unread(&batch)) newest_read_ = std::max(newest_read_, batch.request);
+  }
+  size_t dropped = std::erase_if(unread_, is_aborted);
+  const std::lock_guard lock(mutex_);
+  for (; !waiting_.empty() && is_aborted(waiting_.front()); ++dropped) pop_waiting();
+  return dropped > 0;
+}
+
+// The batch stays in the queue, in case its blocks have been evicted again when its turn comes.
+bool Prefetcher::serve_early() {
+  const Nanos long_ago = monotonic_now() - timing.member.unread_prefetch;
+  if (moved_at_ > long_ago || unread_.empty()) return false;
+  Batch* chosen = nullptr;  // This becomes the first unserved batch of the newest request with one.
+  std::unique_lock lock(mutex_);
+  for (auto batch = waiting_.rbegin(); batch != waiting_.rend(); ++batch) {
+    if (chosen != nullptr && batch->request != chosen->request) break;
+    if (!batch->was_served_early) chosen = &*batch;
+  }
+  lock.unlock();
+  if (chosen == nullptr || chosen->request <= unread_.back().request) return false;
+  std::erase_if(early_, [&](const Batch& batch) {
+    return batch.keys.empty() || (batch.since <= long_ago && batch.request < chosen->request);
+  });
+  Batch batch = *chosen;
+  keep_demoted(&batch);
+  uint64_t bytes = batch.bytes;
+  for (const Batch& other : early_) bytes += other.bytes;
+  if (bytes > unread_bytes_max_) return false;
+  chosen->was_served_early = true;
+  promote(std::move(batch), &early_);
+  return true;
+}
+
+void Prefetcher::promote(Batch batch, Batches* unread) {
   promote_(batch.keys, *batch.space, {monotonic_now() + kPrefetchTimeout, &stopping_});
   touch(std::exchange(batch.chain, {}), *batch.space);
-  keep_unread(&batch);
   batch.since = monotonic_now();
-  unread_.push_back(std::move(batch));
+  unread->push_back(std::move(batch));
 }
 
 // Marks the whole prompt as recently used. A prefetch may load only the end of a prompt, and LRU
@@ -112,14 +167,19 @@ void Prefetcher::keep_demoted(Batch* batch) const {
   });
 }
 
-void Prefetcher::keep_unread(Batch* batch) const {
+// Forgets the blocks that have been read or evicted, and returns whether any has been read.
+bool Prefetcher::keep_unread(Batch* batch) const {
+  bool is_read = false;
   batch->bytes = 0;
   std::erase_if(batch->keys, [&](const BlockKey& key) {
     const auto [stripe, id] = blocks_.stripes.find(blocks_.stripes.name(key, *batch->space));
-    if (id == kNotHere || !stripe->entry(id).has(Entry::kUnread)) return true;
-    batch->bytes += stripe->header(id).length;
-    return false;
+    if (id == kNotHere) return true;
+    const bool is_unread = stripe->entry(id).has(Entry::kUnread);
+    is_read |= !is_unread;
+    batch->bytes += is_unread ? stripe->header(id).length : 0;
+    return !is_unread;
   });
+  return is_read;
 }
 
 // Returns whether another `bytes` can be prefetched without exceeding the limit on unread data.
@@ -131,39 +191,14 @@ bool Prefetcher::has_room(uint64_t bytes) {
   // A prefetched block stops counting toward the limit once a client has read it. Look for such
   // blocks, starting with the oldest batch.
   for (auto batch = unread_.begin(); bytes > unread_bytes_max_ && batch != unread_.end(); ++batch) {
-    const uint64_t before = batch->bytes;
-    keep_unread(&*batch);
-    if (batch->bytes < before) last_read_ = monotonic_now();
-    bytes = bytes - before + batch->bytes;
+    bytes -= batch->bytes;
+    if (keep_unread(&*batch)) {
+      newest_read_ = std::max(newest_read_, batch->request);
+      moved_at_ = monotonic_now();
+    }
+    bytes += batch->bytes;
   }
   return bytes <= unread_bytes_max_;
-}
-
-// Gives up the requests whose blocks have long been unread, except the newest request. Returns the
-// number of the last one that it has given up, or 0.
-uint64_t Prefetcher::give_way() {
-  const Nanos long_ago = monotonic_now() - timing.member.unread_prefetch;
-  const std::lock_guard lock(mutex_);
-  uint64_t given_up = 0;
-  for (const Batch& batch : unread_) {
-    if (batch.since <= long_ago && batch.request < last_request_) given_up = batch.request;
-  }
-  if (given_up == 0) return 0;
-  // If nothing at all is being read, the waiting requests have probably been aborted too. Only the
-  // newest of them stay, as many as fit, so that these need not wait for all the others.
-  uint64_t bytes = 0;
-  for (auto batch = waiting_.rbegin(); last_read_ <= long_ago && batch != waiting_.rend();
-       ++batch) {
-    bytes += batch->bytes;
-    if (bytes + batch_bytes_max_ > unread_bytes_max_) {
-      given_up = std::max(given_up, std::min(batch->request, last_request_ - 1));
-      break;
-    }
-  }
-  std::erase_if(unread_, [&](const Batch& batch) { return batch.request <= given_up; });
-  for (; !waiting_.empty() && waiting_.front().request <= given_up; waiting_.pop_front())
-    num_waiting_keys_ -= waiting_.front().chain.size();
-  return given_up;
 }
 
 }  // namespace kvstore

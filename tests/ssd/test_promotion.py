@@ -132,20 +132,29 @@ def test_a_queue_of_prefetches_takes_a_quarter_of_the_dram_and_follows_the_loads
         assert held(store, chain) == chain
 
 
-@pytest.mark.parametrize("aborted", [2, 12])
-def test_prefetches_that_nobody_reads_give_way_to_a_newer_one(tmp_path, set_timing, aborted):
+@pytest.mark.parametrize("is_aborted", [True, False])
+def test_a_stalled_queue_of_prefetches_gives_way_only_if_it_is_aborted(
+    tmp_path, set_timing, is_aborted
+):
     set_timing(unread_prefetch=3600)
     with kvstore.open(SPEC, dram=DRAM, ssd=tmp_path, ssd_capacity="64MiB", timeout_s=60) as store:
-        queue = [names(16, 100 * request) for request in range(aborted + 1)]
-        for chain in (*queue, names(200, 5000)):
+        chains = [names(16, 100 * request) for request in range(16)]
+        for chain in (*chains, names(200, 5000)):
             put(store, chain)
+        queue, later = chains[:12], chains[12:]
         for chain in queue:
             store.prefetch(chain, wait=False)
         until(lambda: on_ssd(store, queue[0] + queue[1]) == 0)
         set_timing(unread_prefetch=0)
-        until(lambda: on_ssd(store, queue[-1]) == 0, 30)
-        # The aborted requests that were still waiting have not flushed the DRAM.
+        until(lambda: on_ssd(store, queue[-2] + queue[-1]) == 0, 30)
         assert all(on_ssd(store, chain) == 16 for chain in queue[2:-2])
+        if not is_aborted:
+            set_timing(unread_prefetch=3600)
+        for chain in later if is_aborted else queue[:-2]:
+            if is_aborted:
+                store.prefetch(chain, wait=False)
+            until(lambda chain=chain: on_ssd(store, chain) == 0, 30)
+            assert held(store, chain) == chain
 
 
 @pytest.mark.slow
