@@ -234,9 +234,11 @@ class TestMixedVersions:
             store, named = start(before)
             versioned_client.write(store)
             assert named.pin([versioned_client.PINNED], keep=True) == 1
+            if not upgrade:
+                # The way back keeps a block on SSD only if it is unsplit and has one checksum.
+                assert store.pin(versioned_client.chain(store)[0], keep=True) > 0
+                assert named.pin(list(versioned_client.SIZES), keep=True) > 0
             assert all(named.put([name], [block]).ok for name, block in fillers.items())
-            if not upgrade:  # The way back keeps blocks with several checksums only in the pool.
-                versioned_client.read(store)
             assert store.settle(30)
             held, in_dram = listed(), store.usage().slots
             assert 0 < in_dram < len(held) == versioned_client.BLOCKS + 4 + len(fillers)
@@ -244,8 +246,8 @@ class TestMixedVersions:
 
             store, named = start(after)
             assert listed() == held
-            # The count may be one short, if the SSD tier restores the pinned block first.
-            assert store.usage().kept_blocks >= in_dram - 1
+            # The count may be short of the pinned blocks that the SSD tier restores first.
+            assert store.usage().kept_blocks >= in_dram - (1 if upgrade else 3)
             versioned_client.read(store)
             assert_holds(named, fillers)
 
