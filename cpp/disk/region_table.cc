@@ -27,7 +27,8 @@ bool is_plain_line(const RegionTable::Line& line) {
 }
 
 void append_words(std::string* bytes, const auto&... values) {
-  append_value(bytes, static_cast<uint32_t>((sizeof values + ...) / sizeof(uint32_t)));
+  constexpr size_t kWordBytes = 4;
+  append_value(bytes, static_cast<uint32_t>((sizeof values + ...) / kWordBytes));
   (append_value(bytes, values), ...);
 }
 
