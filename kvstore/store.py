@@ -631,7 +631,7 @@ class Store:
         are cached.
 
         Pass `wait=False` to load in the background, for example while a request is queued. Blocks
-        loaded this way may occupy at most a quarter of the node's DRAM until they are read. Further
+        loaded this way normally fill up to 25% of the node's DRAM until they are read. Further
         loads wait for room. Nodes older than 0.5 ignore background prefetches.
         """
         prefetch = self._native.prefetch if wait else self._native.prefetch_later
