@@ -74,6 +74,7 @@ def verdict(monkeypatch):
     master.set_health_note = lambda note: setattr(master.health_note, "return_value", note)
     plain = {"release": kvstore.__version__, "epoch": 1, "absent": False, "disks_off": 0, "wire": 6}
     plain |= {"restoring": False, "crash_seen_s": None}
+    plain |= {"puts_failing": False, "loads_failing": False}
 
     def arrange(now, up, silent="", trouble="", **facts):
         clock.monotonic.return_value, state.trouble = now, trouble
