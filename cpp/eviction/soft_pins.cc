@@ -53,17 +53,10 @@ uint64_t SoftPins::bytes(const Chooses& chooses) const {
   return sum;
 }
 
-std::vector<Nanos> SoftPins::times_left(std::span<const BlockKey> keys, const Namespace& space,
-                                        Nanos now) const {
-  std::vector<Nanos> left;
-  for (size_t i = 0; i < keys.size() && any(); ++i) {
-    const auto [stripe, id] = stripes_.find(stripes_.name(keys[i], space));
-    if (id == kNotHere || !stripe->entry(id).has(Entry::kSoftPinned)) continue;
-    left.resize(keys.size());
-    const std::lock_guard lock(mutex_);
-    left[i] = std::max<Nanos>(0, pins_.at(stripe->ref(id)).deadline - now);
-  }
-  return left;
+Nanos SoftPins::deadline(const LockedStripe& stripe, uint32_t id) const {
+  if (!stripe->entry(id).has(Entry::kSoftPinned)) return 0;
+  const std::lock_guard lock(mutex_);
+  return pins_.at(stripe->ref(id)).deadline;
 }
 
 std::optional<LockedEntry> SoftPins::first_expired(Nanos now) const {

@@ -29,10 +29,8 @@ class SoftPins {
   uint64_t bytes(const Namespace& space) const;
   using Chooses = std::function<bool(const Namespace&)>;
   uint64_t bytes(const Chooses& chooses) const;
-  // Returns how long each block's pin still lasts, or 0 for a block without one. The list is empty
-  // if no block has a pin.
-  std::vector<Nanos> times_left(std::span<const BlockKey> keys, const Namespace& space,
-                                Nanos now) const;
+  // Returns when the block's pin ends, or 0 for a block without one.
+  Nanos deadline(const LockedStripe& stripe, uint32_t id) const;
 
   std::optional<LockedEntry> first_expired(Nanos now) const;
   // Returns the least recently used block of the chosen namespaces, if it was used before `limit`.

@@ -414,15 +414,15 @@ bool BlockTable::unkept_since(const BlockKey& key, const Namespace& space, uint6
   return tombstones_[stripes_.lock(name.hash)].added_since(~name.fingerprint(), batch);
 }
 
-bool BlockTable::remove(const BlockKey& key, const Namespace& space, bool* was_kept) {
+bool BlockTable::remove(const BlockKey& key, const Namespace& space, RemovedPins* pins) {
   const BlockName name = stripes_.name(key, space);
   const auto [stripe, id] = stripes_.find(name);
-  if (was_kept != nullptr && id != kNotHere) {
-    *was_kept = stripe->entry(id).has(Entry::kKept);
-  } else if (was_kept != nullptr) {
+  if (pins != nullptr && id != kNotHere) {
+    *pins = {stripe->entry(id).has(Entry::kKept), soft_pins_.deadline(stripe, id)};
+  } else if (pins != nullptr) {
     const auto ref = tier_index_.find(stripe, name, Tier::Held::kOffline);
     const auto demoted = ref ? tier_index_.tier()->find(*ref) : std::nullopt;
-    *was_kept = demoted && demoted->record.kept;
+    pins->was_kept = demoted && demoted->record.kept;
   }
   if (clock_.timed()) tombstones_[stripe].add(name.fingerprint(), clock_.current());
   return erase(stripe, id, name);

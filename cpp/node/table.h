@@ -141,7 +141,12 @@ class BlockTable {
   bool unkeep(const BlockKey& key, const Namespace& space);
   bool is_kept(const BlockKey& key, const Namespace& space) const;
   bool unkept_since(const BlockKey& key, const Namespace& space, uint64_t batch);
-  bool remove(const BlockKey& key, const Namespace& space, bool* was_kept = nullptr);
+  // These are the pins of a removed block, which an upsert gives to the new value.
+  struct RemovedPins {
+    bool was_kept = false;
+    Nanos soft_deadline = 0;
+  };
+  bool remove(const BlockKey& key, const Namespace& space, RemovedPins* pins = nullptr);
   // Drops the node's value of a name that was put on another node, unless it is the same value or was
   // put later. `is_dated` is false if `put.at` only says when this node's absence began.
   enum class Replaced : uint8_t { kNothing, kValue, kKeptValue };

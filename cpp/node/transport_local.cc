@@ -395,7 +395,8 @@ std::vector<Status> LocalTransport::verify(LeaseBatch& leases, size_t first, siz
 // ---- other operations ---------------------------------------------------------------------------
 
 size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait,
-                             std::vector<uint8_t>* results, PinLimit limit) {
+                             std::vector<uint8_t>* results, PinLimit limit,
+                             std::vector<Nanos>* soft_ttls) {
   const RoomChange change(*node_);
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
@@ -416,8 +417,13 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
     switch (operation) {
       case KeyOperation::kRemove: {
         const bool comes_pinned = node_->warm_restart().note_removal(keys[depth], space);
-        done = blocks.table.remove(keys[depth], space, &was_kept);
-        was_kept = was_kept || comes_pinned;
+        BlockTable::RemovedPins pins;
+        done = blocks.table.remove(keys[depth], space, &pins);
+        was_kept = pins.was_kept || comes_pinned;
+        if (soft_ttls != nullptr && pins.soft_deadline != 0) {
+          soft_ttls->resize(keys.size());
+          (*soft_ttls)[depth] = std::max<Nanos>(0, pins.soft_deadline - monotonic_now());
+        }
         session_->forget_pins(keys[depth]);
         break;
       }

@@ -359,16 +359,13 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
         unpins || operation == KeyOperation::kRemove ||
         (version >= 5 && (operation == KeyOperation::kPin || operation == KeyOperation::kUnpinOwn));
     auto* const results = by_key ? &applied.results : nullptr;
-    if (operation == KeyOperation::kRemove) {
-      applied.soft_ttls_ns = node.blocks().table.soft_pins().times_left(
-          message.keys, context.store->session().space(), monotonic_now());
-    }
     try {
       if (pins_in_quota)
         node.report_rounds().exchange_usage(monotonic_now() + timing.server.pin_report);
       const auto run = [&] {
-        applied.count = static_cast<uint32_t>(context.store->apply(
-            operation, message.keys, message.wait_ns, results, {message.ttl_ns, message.soft}));
+        applied.count = static_cast<uint32_t>(
+            context.store->apply(operation, message.keys, message.wait_ns, results,
+                                 {message.ttl_ns, message.soft}, &applied.soft_ttls_ns));
       };
       message.number == 0
           ? run()

@@ -2,6 +2,7 @@
 
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from nodes import MIB, NodeProcess, until
@@ -152,6 +153,38 @@ def test_an_upsert_by_any_client_preserves_or_disables_a_soft_pin(address, store
     fill(store, "other", 2 * SLOTS)
     assert held(store, [kept, ended, plain, "new"]) == [kept]
     assert store.get(kept) == value_of("next")
+
+
+@pytest.mark.parametrize("action", [SoftPinAction.PRESERVE, SoftPinAction.ENABLE])
+def test_a_soft_pin_outlives_an_upsert_that_comes_between_a_put_and_its_pin(
+    address, store, monkeypatch, action
+):
+    (key,) = fill(store, "soft", 1, SOFT)
+    pin = store._objects._pin_for
+    with client(address) as other:
+
+        def pin_after_the_others_removal(*arguments):
+            monkeypatch.setattr(store._objects, "_pin_for", pin)
+            assert native(other).remove([key]) == 1
+            return pin(*arguments)
+
+        monkeypatch.setattr(store._objects, "_pin_for", pin_after_the_others_removal)
+        assert store.upsert(key, b"first", ReplicateConfig(soft_pin_action=action)) == 0
+        assert other.upsert(key, b"second") == 0
+    assert (store.get(key), native(store).usage().pinned_blocks) == (b"second", 1)
+
+
+def test_soft_pins_outlive_concurrent_upserts(address, store):
+    keys = fill(store, "soft", 16, SOFT)
+
+    def upsert(number):
+        with client(address) as own:
+            for _ in range(100):
+                assert own.upsert_batch(keys, [bytes([number])] * len(keys)) == 0
+
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(upsert, range(3)))
+    assert native(store).usage().pinned_blocks == len(keys)
 
 
 def test_upserts_preserve_the_deadline_of_each_soft_pin(store):

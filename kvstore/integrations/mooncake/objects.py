@@ -16,6 +16,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import numpy as np
@@ -242,34 +243,51 @@ class Objects:
     def _pin(self, names: list[Key], config: ReplicateConfig, exclusive: bool) -> list[int]:
         if not names:
             return []
-        if not config.with_hard_pin:
-            self.pin_softly(names, config.soft_pin_ttl_ms)
+        gone: set[Key] | None = set()
+        if not config.with_hard_pin and exclusive:
+            gone = self.pin_softly(names, config.soft_pin_ttl_ms)
+        elif not config.with_hard_pin:
+            self._pin_for(config.soft_pin_ttl_ms, names)
         elif self.store.pin(names, keep=True) < len(names):
-            # If another client has just removed an object, return EXISTS to make our upsert retry.
-            if exclusive:
-                lost = {name for name in names if not self.store.pin([name], keep=True)}
-                if not any(map(self._pin_is_refused, lost)):
-                    return [codes.EXISTS if name in lost else codes.OK for name in names]
+            gone = self._find_gone(names, partial(self.store.pin, keep=True)) if exclusive else None
+        if gone is None:
             # The caller asked for pins that we cannot provide, so undo the put.
             self.warnings.say("pin", "a hard pin was refused, so its batch was not stored")
             self.store.remove(names)
             return [codes.NO_SPACE] * len(names)
-        return [codes.OK] * len(names)
+        # If another client has just removed an object, return EXISTS to make our upsert retry.
+        return [codes.EXISTS if name in gone else codes.OK for name in names]
 
-    def _pin_is_refused(self, name: Key) -> bool:
-        """Returns whether the object exists but cannot be pinned."""
-        store = self.store
-        # Try four times, because a concurrent upsert can make a pin fail temporarily.
-        return all(not store.pin([name], keep=True) and store.touch([name]) for _ in range(4))
+    def _find_gone(self, names: list[Key], pin: Callable[[list[Key]], int]) -> set[Key] | None:
+        """Returns the objects that `pin` does not find, or None if a node refuses a pin."""
+        gone = set()
+        for name in names:
+            if pin([name]):
+                continue
+            # Try four times, because a concurrent upsert can make a pin fail temporarily.
+            if all(not pin([name]) and self.store.touch([name]) for _ in range(4)):
+                return None
+            gone.add(name)
+        return gone
 
-    def pin_softly(self, names: list[Key], ttl_ms: float | None) -> None:
-        """Gives the objects a soft pin, as far as the quota allows. Raises KvstoreError."""
+    def pin_softly(self, names: list[Key], ttl_ms: float | None) -> set[Key]:
+        """Gives the objects a soft pin, as far as the quota allows. Raises KvstoreError.
+
+        Returns the objects that were gone before their pin arrived.
+        """
+        pin = partial(self._pin_for, ttl_ms)
+        if pin(names) == len(names):
+            return set()
+        return self._find_gone(names, pin) or set()
+
+    def _pin_for(self, ttl_ms: float | None, names: list[Key]) -> int:
         ttl_s = SOFT_PIN_S if ttl_ms is None else min(ttl_ms, SOFT_PIN_MS_MAX) / 1000
         try:
-            self.store._native.pin_for(self.store._resolve(names)[0], int(ttl_s * 1e9), True)
+            return self.store._native.pin_for(self.store._resolve(names)[0], int(ttl_s * 1e9), True)
         # A node older than release 0.5 does not support timed pins, so the client keeps the timer.
         except InvalidArgument:
             self._pin_until(names, time.monotonic() + ttl_s)
+            return len(names)  # Such pins add up, so the caller must not repeat them.
 
     def _pin_until(self, names: list[Key], deadline: float) -> None:
         self.store.pin(names)

@@ -112,7 +112,8 @@ class _UpsertIo:
 
     def _restore_soft_pins(self) -> None:
         deadlines_ns, now_ns = self._soft_deadlines_ns, time.monotonic_ns()
-        names = [name for name in self._left if deadlines_ns.get(name, 0) > now_ns]
+        stored = (name for name in self._left if self.results[name] == codes.OK)
+        names = [name for name in stored if deadlines_ns.get(name, 0) > now_ns]
         by_ttl: dict[int, list[Key]] = {}
         shared_ns = 0
         for name in sorted(names, key=deadlines_ns.__getitem__):
@@ -120,7 +121,9 @@ class _UpsertIo:
                 shared_ns = ttl_ns
             by_ttl.setdefault(shared_ns, []).append(name)
         for ttl_ns, group in by_ttl.items():
-            self._objects.pin_softly(group, ttl_ns / 1e6)
+            # A concurrent upsert that has removed the new value saw no pin, so this one retries.
+            for name in self._objects.pin_softly(group, ttl_ns / 1e6):
+                self.results[name] = codes.EXISTS
 
     def _insert(self, names: list[Key], config: ReplicateConfig) -> None:
         stored = self._objects.insert(names, [self._blocks[name] for name in names], config)
