@@ -23,6 +23,8 @@ from kvstore.sim.sample import Sample
 GIB: Final = 1 << 30
 # This much of an SSD file is reserved for its header (cpp/disk/disk_file.cc).
 SSD_HEADER_BYTES: Final = 1 << 20
+# A full disk has about three regions free or half written (kFreeAhead in cpp/disk/regions.h).
+_FREE_REGIONS: Final = 3
 MONTH_HOURS: Final = 730
 # The capacity planner simulates the store's current size and up to nine other sizes.
 SIZES: Final = 9
@@ -197,13 +199,21 @@ def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> l
     return sorted({*halves, today_bytes} - {0})
 
 
+def ssd_payload_bytes(capacity_bytes: int) -> int:
+    """Returns how many bytes of blocks a full SSD tier of this capacity holds."""
+    # This is the rule of region_bytes_of() in cpp/disk/disk_file.cc.
+    region_bytes = 1 << min(max((capacity_bytes // 64).bit_length() - 1, 20), 26)
+    regions = (capacity_bytes - SSD_HEADER_BYTES) // region_bytes
+    return max(0, regions - _FREE_REGIONS) * region_bytes
+
+
 def _hits(
     sample: Sample, policy: str, token_bytes: int, dram_bytes: int, ssd_bytes: int
 ) -> list[int]:
     """Simulates a store of the given size, and returns each request's hit length in blocks."""
     # The SSD tier evicts only by "lru" or "adaptive", so a mostly-SSD store is simulated that way.
     name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
-    ssd_bytes = max(0, ssd_bytes - SSD_HEADER_BYTES)
+    ssd_bytes = ssd_payload_bytes(ssd_bytes)
     ssd_share = ssd_bytes / max(1, dram_bytes + ssd_bytes)
 
     def replay(size: float) -> list[int]:

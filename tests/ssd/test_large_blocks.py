@@ -19,6 +19,7 @@ from typer.testing import CliRunner
 
 import kvstore
 from kvstore.cli.main import app
+from kvstore.sim.plan import ssd_payload_bytes
 
 KIB = 1 << 10
 CAPACITY = 64 * MIB
@@ -63,7 +64,9 @@ def test_blocks_of_any_size_fill_the_tier(opened, sizes_kib):
             put(store, names(1, number), chooser.choice(sizes_kib) * KIB)
             store.touch(names(1, number - chooser.randrange(fitting)))
             fills.append(store.usage().ssd_bytes / CAPACITY)
-        assert sum(fills[-fitting:]) / fitting >= 0.85
+        fill = sum(fills[-fitting:]) / fitting
+        assert fill >= 0.85
+        assert fill == pytest.approx(ssd_payload_bytes(CAPACITY) / CAPACITY, abs=0.08)
         assert store.usage().ssd_written_bytes < 1.2 * store.usage().ssd_admitted_bytes
     with opened() as store:
         assert read_all(store) >= set(names(fitting // 4, 3 * fitting - fitting // 4))
