@@ -10,7 +10,7 @@
 //   2. It copies the bytes out and verifies their checksums, in case the node has reused a slot.
 //   3. It releases the lease.
 //
-// A transfer is split into chunks, called rounds. Several chunks move at once, so that RDMA
+// A transfer is split into chunks, called rounds. The window moves several at once, so that RDMA
 // overlaps with memory copies. A failed chunk is retried on another NIC, and finally over TCP.
 //
 // GPU blocks normally pass through a staging buffer in page-locked host memory.
@@ -32,6 +32,9 @@ namespace {
 
 // kRoundBytesMin is the minimum chunk size when a transfer is split over several RDMA paths.
 constexpr uint64_t kRoundBytesMin = uint64_t{512} << 10;
+// A background load leases this many bytes at a time. Its reads pause between two leases, but a
+// lease must not expire on a slow link.
+constexpr uint64_t kLeasedBytes = uint64_t{256} << 20;
 
 // This struct describes one chunk of a transfer: the same byte range of blocks [first, end). A
 // chunk holds at most kStagingBufferBytes, unless a single checksummed part is larger.
@@ -197,7 +200,7 @@ class UcxPath final : public DataPath {
     std::atomic<Status> failed{Status::kOk};
     run_in_parallel(
         split_into_rounds(sizes, range, paths, [&](size_t) { return grants.part_bytes; }), blocks,
-        limits, [&](std::span<const Round> rounds) {
+        Flow::kOut, limits, [&](std::span<const Round> rounds) {
           for (size_t i = 0; i < rounds.size() && failed.load() == Status::kOk; ++i) {
             const Status status = write_round(routing, grants, rounds[i], blocks, own);
             if (status != Status::kOk) failed.store(status);
@@ -210,7 +213,10 @@ class UcxPath final : public DataPath {
     const auto remote_memory = session_.remote_memory(session_.incarnation());
     const bool by_tcp = remote_memory != nullptr && (staged || gpu_of(blocks) == nullptr) &&
                         remote_memory->paths().for_slices(Flow::kIn).empty();
-    return by_tcp ? tcp_->slices(blocks, staged, limits) : DataPath::slices(blocks, staged, limits);
+    if (by_tcp) return tcp_->slices(blocks, staged, limits);
+    if (staged) return DataPath::slices(blocks, staged, limits);
+    return even_slices(lengths_of(blocks), 1,
+                       std::max(kLeasedBytes, slice_bytes_max(blocks, limits)));
   }
 
   GetOutcome read(const RemoteLeases& leases, size_t first, const Memories& blocks, ByteRange range,
@@ -237,7 +243,7 @@ class UcxPath final : public DataPath {
     run_in_parallel(
         split_into_rounds(outcome.bytes, range, paths,
                           [&](size_t i) { return items[i]->part_bytes; }),
-        blocks, limits, [&](std::span<const Round> rounds) {
+        blocks, Flow::kIn, limits, [&](std::span<const Round> rounds) {
           bool unseen = false;
           for (const Round& round : rounds) {
             if (round.offset == 0 || outcome.statuses[round.first] == Status::kOk)
@@ -252,9 +258,9 @@ class UcxPath final : public DataPath {
   }
 
  private:
-  // Processes a transfer's chunks in parallel on the copy threads. All chunks of one block go to
-  // the same thread.
-  void run_in_parallel(const std::vector<Round>& rounds, const Memories& blocks,
+  // Moves a transfer's chunks through the window. A lane copies what it moves, so there are as many
+  // lanes as copy threads. All chunks of one block go to the same lane.
+  void run_in_parallel(const std::vector<Round>& rounds, const Memories& blocks, Flow flow,
                        const CallLimits& limits,
                        const std::function<void(std::span<const Round>)>& work) {
     std::vector<std::span<const Round>> runs;
@@ -262,16 +268,21 @@ class UcxPath final : public DataPath {
       if (round.offset == 0) runs.emplace_back(&round, 0);
       runs.back() = {runs.back().data(), runs.back().size() + 1};
     }
-    while (!runs.empty()) {
+    std::atomic<size_t> next{0};
+    const auto step = [&](size_t) -> uint64_t {
+      // If loads are waiting, a save gives up its lanes. The loop below resumes the save later.
+      if (limits.must_yield() && !limits.stopped()) return 0;
+      const size_t i = next.fetch_add(1);
+      if (i >= runs.size()) return 0;
+      std::optional<Device::Current> context;
+      if (const GpuCall* const call = gpu_of(blocks)) context.emplace(call->device());
+      work(runs[i]);
+      return runs[i].back().offset + runs[i].back().bytes;
+    };
+    const size_t lanes = std::min<size_t>(runs.size(), client_.copier().threads());
+    while (next.load() < runs.size()) {
       limits.yield_to_loads();
-      client_.copier().run(runs.size(), false, [&](size_t i) {
-        // If loads are waiting, a save gives up this thread. The outer loop resumes the save later.
-        if (limits.must_yield() && !limits.stopped()) return;
-        std::optional<Device::Current> context;
-        if (const GpuCall* const call = gpu_of(blocks)) context.emplace(call->device());
-        work(std::exchange(runs[i], {}));
-      });
-      std::erase_if(runs, [](auto run) { return run.empty(); });
+      client_.copier().window().run({lanes, total_bytes(blocks), flow == Flow::kOut}, step);
     }
   }
 
@@ -413,6 +424,7 @@ class UcxPath final : public DataPath {
     const Memories targets = slice(blocks, round.first, round.end);
     GetOutcome some = GetOutcome::all(targets.size(), status_of(io));
     if (io == Io::kDone) {
+      limits.note_progress();
       some = gpu != nullptr ? read_to_gpu(buffer.slots, client_.copier(), staged, 0, targets,
                                           round.range, limits, round.offset)
                             : read_blocks(buffer.slots.memory, client_.copier(), staged, 0, targets,

@@ -20,6 +20,7 @@ from gate import Gate
 from gpu import DeviceArray, built_driver, stand_in
 from nodes import NodeProcess, until
 from releases import LATEST, package_of
+from ways import missing_ucx
 
 import kvstore
 
@@ -37,7 +38,7 @@ def gpu_pages(folder):
     return DeviceArray.zeros(stand_in(Path(folder)), (BLOCKS, SPEC.block_bytes), "u1")
 
 
-# The child runs one of the next four functions.
+# The child runs one of the next five functions.
 
 
 def save(store, _):
@@ -48,6 +49,14 @@ def load(store, folder, target="host"):
     pages = gpu_pages(folder) if target == "gpu" else np.zeros((BLOCKS, SPEC.block_bytes), np.uint8)
     assert store.register_paged([pages]).load(KEYS, range(BLOCKS)).ok
     assert np.array_equal(getattr(pages, "there", pages).ravel(), contents())
+
+
+def get_in_the_background(store, _):
+    pages = np.zeros((BLOCKS, SPEC.block_bytes), np.uint8)
+    cache = store.register_paged([pages])
+    cache.load(KEYS, range(BLOCKS), tag="load")
+    cache.fence()
+    assert np.array_equal(pages.ravel(), contents())
 
 
 def save_and_load_in_turns(store, folder):
@@ -115,6 +124,15 @@ def test_a_load_in_slices_does_not_wait_for_its_last_touch(tmp_path, on_large_ho
         assert gate.replies[raw.type_of("Applied")] == 0
 
 
+def test_a_load_over_ucx_takes_one_lease_for_all_its_reads(tmp_path, on_large_host, monkeypatch):
+    if why := missing_ucx():
+        pytest.skip(why)
+    monkeypatch.setenv("KVSTORE_UCX", "1")
+    with filled_node(tmp_path) as node, Gate(node.address) as gate:
+        on_large_host(gate.address, get_in_the_background, transport="ucx")
+        assert (gate.requests[raw.type_of("Lookup")], gate.requests[raw.type_of("Read")]) == (1, 0)
+
+
 def test_a_large_save_uses_many_connections(tmp_path, on_large_host):
     with NodeProcess(tmp_path, dram=128 * MIB) as node, Gate(node.address) as gate:
         on_large_host(gate.address, save, connections=16)
@@ -159,5 +177,5 @@ def test_a_released_node_gets_four_connections(tmp_path, on_large_host):
 
 if __name__ == "__main__":
     name, address, options, *arguments = json.loads(sys.argv[1])
-    with kvstore.connect(address, SPEC, transport="tcp", timeout_s=60, **options) as client:
+    with kvstore.connect(address, SPEC, timeout_s=60, **{"transport": "tcp"} | options) as client:
         globals()[name](client, *arguments)
