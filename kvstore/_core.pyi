@@ -443,6 +443,7 @@ class Store:
         texts: list[str | bytes],
         timeout_ns: int,
         node: str = "",
+        of_upsert: bool = False,
     ) -> tuple[bytes, bool, str, bool, int]: ...
     def get(
         self,

@@ -22,6 +22,7 @@ struct PartOfRequest {
     lengths = pick(whole.lengths, items);
     if (!whole.texts.empty()) texts = pick(whole.texts.subspan(whole.skip), items);
     request = {keys, 0, lengths, texts, whole.version, false};
+    request.of_upsert = whole.of_upsert;
   }
   PartOfRequest(const PartOfRequest&) = delete;
   PartOfRequest& operator=(const PartOfRequest&) = delete;

@@ -27,15 +27,13 @@ class NamedPutLog {
   };
 
   // Records a put, or a copy from another node. After bad_alloc the caller must not store the block.
-  void add(const LockedStripe& stripe, const BlockName& name, uint32_t content_id, bool is_put,
-           Nanos now) {
+  void add(const LockedStripe& stripe, const BlockName& name, bool is_put, Nanos now) {
     Recent& recent = recent_[stripe];
     recent.arrivals.push_back({name.fingerprint(), now, is_put});
     if (recent.arrivals.size() > kPutsMax / kStripes) {
       recent.any_earlier.at = recent.arrivals.front().at;
       recent.arrivals.pop_front();
     }
-    if (is_put) queue({&name.space, {name.key, content_id, now}});
   }
 
   // Returns the arrival of this node's value, or null if the value certainly came before `time`.

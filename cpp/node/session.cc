@@ -45,6 +45,7 @@ bool Session::take_slots(const PutRequest& request, Nanos now, GrantBatch* batch
   batch->replicas = std::max<uint8_t>(1, request.replicas);
   batch->deadline = now + limits_.grant;
   batch->chain = request.chain;
+  batch->of_upsert = request.of_upsert;
   const uint64_t number = batch->put_at = blocks_.clock.next(now);
   // Mark the prompt's earlier blocks as recently used, so that LRU does not evict them before the
   // new blocks. For long prompts, see registered_prefixes.h.
@@ -281,6 +282,7 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
                        item.length, item.stamp,   std::move(parts), std::move(item.text),
                        part_size_,  std::nullopt, batch->replicas};
       block.put_at = batch->put_at;
+      block.of_upsert = batch->of_upsert;
       block.exemption = exemption_of(*batch);
       results[i] = blocks_.table.commit(std::move(block), Origin::kPut);
     } else {

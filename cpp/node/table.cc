@@ -48,9 +48,13 @@ Status BlockTable::insert(Committing& block, Origin origin, EntryRef* leased) {
   if (origin != Origin::kCopy) block.put_at = std::max(block.put_at, block.stamp >> kDepthBits);
   if (const Status status = admit(stripe, name, block, origin); status != Status::kOk)
     return status;
-  if (!block.text.empty() && clock_.timed() && (origin == Origin::kPut || origin == Origin::kCopy))
-    named_puts_.add(stripe, name, content_id_of(block.parts), origin == Origin::kPut,
-                    monotonic_now());
+  if (!block.text.empty() && clock_.timed() &&
+      (origin == Origin::kPut || origin == Origin::kCopy)) {
+    const Nanos now = monotonic_now();
+    named_puts_.add(stripe, name, origin == Origin::kPut, now);
+    if (origin == Origin::kPut && !block.of_upsert)
+      named_puts_.queue({block.space, {block.key, content_id_of(block.parts), now}});
+  }
   const uint32_t id = add_entry(stripe, name, block, origin);
   slot_bytes_.fetch_add(stripe->slot_bytes(id), std::memory_order_relaxed);
   count_arrival(block, origin);

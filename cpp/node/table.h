@@ -65,6 +65,7 @@ struct Committing {
   Exemption exemption = Exemption::kNone;
   uint64_t copy_epoch = 0;  // For a copy, this is BlockTable::copy_epoch() when it was requested.
   bool pins = false;        // It is true for a copy that will get a persistent pin.
+  bool of_upsert = false;   // See PutRequest::of_upsert.
 };
 
 // These counters only increase, and are read without a lock.

@@ -161,6 +161,7 @@ wire::Reserve NodeClient::reserve_message(const PutRequest& request, const CallL
   message.texts.assign(texts.begin(), texts.end());
   message.version = request.version;
   message.chain = request.chain;
+  message.of_upsert = request.of_upsert;
   message.replicas = static_cast<uint8_t>(session_->options().replicas);
   message.hands_over = session_->hands_over.load();
   message.by_lru = session_->by_lru();
@@ -514,7 +515,7 @@ GetOutcome NodeClient::read(LeaseBatch& leases, size_t first, const Memories& bl
   return noted(get_in_slices(copier_->window(), slicing, blocks, limits, fetch));
 }
 
-// The copy threads move the slices of shared memory and RDMA, so these need no further lanes.
+// The copy threads move the slices of shared memory, so these need no further lanes.
 Slicing DataPath::slices(const Memories& blocks, bool staged, const CallLimits& limits) {
   if (!staged) return even_slices(lengths_of(blocks), 1, slice_bytes_max(blocks, limits));
   return even_slices(lengths_of(blocks), std::max<size_t>(kStagedLanes, client_.copier().threads()),

@@ -351,10 +351,11 @@ Store::Call::~Call() {
 
 py::tuple Store::put(const py::buffer& keys, const Buffers& buffers, size_t skip, bool chain,
                      uint32_t version, const std::vector<std::string>& texts, int64_t timeout_ns,
-                     const std::string& node) {
+                     const std::string& node, bool of_upsert) {
   const Call call(*this);
   PutArguments put(call.current(), keys, lengths_of(buffers.blocks()), skip, chain, version, texts);
   put.request.node = node;
+  put.request.of_upsert = of_upsert;
   const Lent lent(*choice_, buffers, false);
   const PutOutcome outcome = call.run(should_release_gil(buffers), [&](auto& to) {
     return put_blocks(to, put.request, buffers.blocks(), buffers.device(), limits_for(timeout_ns));
@@ -517,7 +518,7 @@ PYBIND11_MODULE(_core, m) {
       .def("node", &Store::node)
       .def("put", &Store::put, py::arg("keys"), py::arg("buffers"), py::arg("skip"),
            py::arg("chain"), py::arg("version"), py::arg("texts"), py::arg("timeout_ns"),
-           py::arg("node") = "")
+           py::arg("node") = "", py::arg("of_upsert") = false)
       .def("get", &Store::get, py::arg("keys"), py::arg("buffers"), py::arg("timeout_ns"),
            py::arg("shared_by") = py::none())
       .def("match", &Store::match)

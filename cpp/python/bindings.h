@@ -224,7 +224,7 @@ class Store {
   void close();
   pybind11::tuple put(const pybind11::buffer& keys, const Buffers& buffers, size_t skip, bool chain,
                       uint32_t version, const std::vector<std::string>& texts, int64_t timeout_ns,
-                      const std::string& node);
+                      const std::string& node, bool of_upsert);
   using SharedBy = std::pair<uint16_t, uint16_t>;  // These are the fields of a Sharing.
   pybind11::tuple get(const pybind11::buffer& keys, const Buffers& buffers, int64_t timeout_ns,
                       const std::optional<SharedBy>& shared_by);

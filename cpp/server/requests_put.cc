@@ -51,7 +51,9 @@ PutRequest put_request(const wire::Reserve& message, LocalTransport& store) {
           {},
           message.replicas,
           message.omitted,
-          message.omitted > 0 ? std::optional(message.after) : std::nullopt};
+          message.omitted > 0 ? std::optional(message.after) : std::nullopt,
+          {},
+          message.of_upsert};
 }
 
 uint64_t sum(std::span<const Sink::Piece> pieces) {

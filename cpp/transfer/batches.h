@@ -42,6 +42,9 @@ struct PutRequest {
   // This callback checks with the master that the blocks are new. It may run while the node
   // reserves space. If it returns false, the put is cancelled and no data is sent.
   std::function<bool()> confirm{};
+  // An upsert removes the other values of its names itself, and takes over their pins. So the node
+  // does not report such a put to the masters (node/named_put_log.h).
+  bool of_upsert = false;
 
   bool is_confirmed() const { return !confirm || confirm(); }
   bool has_long_prefix() const { return chain && skip > 0 && omitted + skip >= kLongChainBlocks; }
@@ -69,6 +72,7 @@ struct GrantBatch {
   // always true for a put that starts at block 0.
   bool parent_held = false;
   bool chain = true;
+  bool of_upsert = false;
   uint64_t part_bytes = 0;
   uint8_t replicas = 1;
   std::vector<Status> statuses;

@@ -146,6 +146,8 @@ struct Reserve {
   uint32_t omitted = 0;
   uint64_t after = 0;  // This id tells the node which prefix was left out of `keys`.
   void fields4(auto& c) { c(omitted)(after); }
+  bool of_upsert = false;  // See PutRequest::of_upsert.
+  void fields6(auto& c) { c(of_upsert); }
 };
 struct Put : Reserve {
   static constexpr Type kType = Type::kPut;

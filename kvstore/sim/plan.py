@@ -200,7 +200,7 @@ def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> l
 
 
 def ssd_payload_bytes(capacity_bytes: int) -> int:
-    """Returns how many bytes of blocks a full SSD tier of this capacity holds."""
+    """Returns how many bytes of blocks one full disk of this capacity holds."""
     # This is the rule of region_bytes_of() in cpp/disk/disk_file.cc.
     region_bytes = 1 << min(max((capacity_bytes // 64).bit_length() - 1, 20), 26)
     regions = (capacity_bytes - SSD_HEADER_BYTES) // region_bytes

@@ -3,8 +3,10 @@
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
+from barrier import barrier
 from nodes import MIB, NodeProcess, until
 from peers import mooncake_client as client
 from pool import Pool
@@ -160,15 +162,15 @@ def test_a_soft_pin_outlives_an_upsert_that_comes_between_a_put_and_its_pin(
     address, store, monkeypatch, action
 ):
     (key,) = fill(store, "soft", 1, SOFT)
-    pin = store._objects._pin_for
+    pin = store._objects.pin_softly
     with client(address) as other:
 
         def pin_after_the_others_removal(*arguments):
-            monkeypatch.setattr(store._objects, "_pin_for", pin)
+            monkeypatch.setattr(store._objects, "pin_softly", pin)
             assert native(other).remove([key]) == 1
             return pin(*arguments)
 
-        monkeypatch.setattr(store._objects, "_pin_for", pin_after_the_others_removal)
+        monkeypatch.setattr(store._objects, "pin_softly", pin_after_the_others_removal)
         assert store.upsert(key, b"first", ReplicateConfig(soft_pin_action=action)) == 0
         assert other.upsert(key, b"second") == 0
     assert (store.get(key), native(store).usage().pinned_blocks) == (b"second", 1)
@@ -185,6 +187,49 @@ def test_soft_pins_outlive_concurrent_upserts(address, store):
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(upsert, range(3)))
     assert native(store).usage().pinned_blocks == len(keys)
+
+
+@pytest.mark.parametrize("config", [SOFT, ReplicateConfig(with_hard_pin=True)])
+def test_an_upsert_takes_over_the_pin_of_a_rival_on_another_node(tmp_path, monkeypatch, config):
+    """The rival's put comes after this upsert's removal, and the master hears of both puts."""
+    with Pool(tmp_path) as pool:
+        here, there = (pool.node("", 8).address for _ in range(2))
+        with client(pool.master.address) as store, client(there) as rival, client(here) as own:
+            insert = store._objects.insert
+
+            def insert_beside_the_rival(*arguments):
+                monkeypatch.setattr(store._objects, "insert", insert)
+                assert rival._objects.insert(["key"], [b"rival"], config) == [0]
+                barrier(masters=[pool.master.address])
+                time.sleep(0.3)  # The master can order only puts that are some time apart.
+                stored = own._objects.insert(*arguments)
+                time.sleep(0.5)  # The master has the time to drop the rival's value, wrongly.
+                assert rival.get("key") == b"rival"
+                return stored
+
+            monkeypatch.setattr(store._objects, "insert", insert_beside_the_rival)
+            assert store.upsert("key", b"last") == 0
+            assert (store.get("key"), native(store).usage().pinned_blocks) == (b"last", 1)
+
+
+def test_an_upsert_ends_although_its_value_is_always_evicted_before_its_pin(store, monkeypatch):
+    def evict(names, _):
+        native(store).remove(names)
+        return 0
+
+    monkeypatch.setattr(store._objects, "pin_softly", evict)
+    assert store.upsert("key", b"value", SOFT) == 0
+
+
+def test_a_batch_of_upserts_beyond_the_pin_quota_is_put_once(tmp_path, monkeypatch):
+    options = {"dram": 8 * MIB, "pin_fraction": 0.25}
+    with NodeProcess(tmp_path, **options) as node, client(node.address) as store:
+        for name in ("insert", "pin_softly"):
+            monkeypatch.setattr(store._objects, name, Mock(wraps=getattr(store._objects, name)))
+        assert store.upsert_batch(list(map(str, range(600))), [bytes(4096)] * 600, SOFT) == 0
+        assert native(store).usage().pinned_blocks == 512
+        assert store._objects.insert.call_count == 1
+        assert store._objects.pin_softly.call_count < 25
 
 
 def test_upserts_preserve_the_deadline_of_each_soft_pin(store):

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+import kvstore
 from kvstore.arguments import resolve_keys, sources
-
-if TYPE_CHECKING:
-    import kvstore
 
 # We recheck every USAGE_S seconds whether a node has an SSD, because a restart can add one.
 USAGE_S: Final = 0.25
@@ -26,6 +24,19 @@ class Removed(NamedTuple):
     had_hard_pins: list[bool]
     # This list has the time that each key's soft pin had left. It is empty if no key had one.
     soft_ttls_ns: list[int]
+
+
+def put_for_upsert(
+    store: kvstore.Store, names: list[Any], blocks: list[Any], node: str
+) -> kvstore.PutResult:
+    """Puts independent objects, and leaves their values on other nodes to the upsert."""
+    keys, version, texts = store._resolve(names)
+    buffers, timeout_ns = sources(store.spec, blocks, len(keys), 0), store._timeout_ns(None)
+    return kvstore.PutResult(
+        *store._native.put(
+            keys, buffers, 0, False, version, texts, timeout_ns, node, of_upsert=True
+        )
+    )
 
 
 class Nodes:

@@ -16,7 +16,6 @@ import re
 import threading
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, Final, TypeAlias
 
 import numpy as np
@@ -26,7 +25,7 @@ import kvstore.integrations.mooncake.values as codes
 from kvstore.config import REPLICAS_MAX
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
 from kvstore.integrations.connection import Connection, Warnings
-from kvstore.integrations.mooncake.nodes import Nodes, Removed
+from kvstore.integrations.mooncake.nodes import Nodes, Removed, put_for_upsert
 from kvstore.integrations.mooncake.pins import SoftPins
 from kvstore.integrations.mooncake.touches import Touches
 from kvstore.integrations.mooncake.values import (
@@ -69,6 +68,12 @@ _EXCLUSIVE_CODE_OF: Final = [
 ]
 
 log = logging.getLogger("kvstore.mooncake")
+
+
+def soft_pin_ns(config: ReplicateConfig) -> int:
+    """Returns the duration of the soft pin that `config` enables."""
+    ttl_ms = config.soft_pin_ttl_ms
+    return int(SOFT_PIN_S * 1e9 if ttl_ms is None else min(ttl_ms, SOFT_PIN_MS_MAX) * 1e6)
 
 
 def names_of(keys: Sequence[Key]) -> list[Any]:
@@ -203,7 +208,11 @@ class Objects:
         self, names: list[Key], blocks: list[Any], config: ReplicateConfig, *, exclusive: bool
     ) -> list[int]:
         node = config.preferred_segment or next(iter(config.preferred_segments), "")
-        result = self._writer(config).put(names, blocks, chain=False, node=node)
+        writer = self._writer(config)
+        if exclusive:
+            result = put_for_upsert(writer, names, blocks, node)
+        else:
+            result = writer.put(names, blocks, chain=False, node=node)
         self.warnings.check("saved", result)
         with self._lock:
             self._missed.difference_update(names)
@@ -243,51 +252,37 @@ class Objects:
     def _pin(self, names: list[Key], config: ReplicateConfig, exclusive: bool) -> list[int]:
         if not names:
             return []
-        gone: set[Key] | None = set()
-        if not config.with_hard_pin and exclusive:
-            gone = self.pin_softly(names, config.soft_pin_ttl_ms)
-        elif not config.with_hard_pin:
-            self._pin_for(config.soft_pin_ttl_ms, names)
+        if not config.with_hard_pin:
+            self.pin_softly(names, soft_pin_ns(config))
         elif self.store.pin(names, keep=True) < len(names):
-            gone = self._find_gone(names, partial(self.store.pin, keep=True)) if exclusive else None
-        if gone is None:
+            # If another client has just removed an object, return EXISTS to make our upsert retry.
+            if exclusive:
+                lost = {name for name in names if not self.store.pin([name], keep=True)}
+                if not any(map(self._pin_is_refused, lost)):
+                    return [codes.EXISTS if name in lost else codes.OK for name in names]
             # The caller asked for pins that we cannot provide, so undo the put.
             self.warnings.say("pin", "a hard pin was refused, so its batch was not stored")
             self.store.remove(names)
             return [codes.NO_SPACE] * len(names)
-        # If another client has just removed an object, return EXISTS to make our upsert retry.
-        return [codes.EXISTS if name in gone else codes.OK for name in names]
+        return [codes.OK] * len(names)
 
-    def _find_gone(self, names: list[Key], pin: Callable[[list[Key]], int]) -> set[Key] | None:
-        """Returns the objects that `pin` does not find, or None if a node refuses a pin."""
-        gone = set()
-        for name in names:
-            if pin([name]):
-                continue
-            # Try four times, because a concurrent upsert can make a pin fail temporarily.
-            if all(not pin([name]) and self.store.touch([name]) for _ in range(4)):
-                return None
-            gone.add(name)
-        return gone
+    def _pin_is_refused(self, name: Key) -> bool:
+        """Returns whether the object exists but cannot be pinned."""
+        store = self.store
+        # Try four times, because a concurrent upsert can make a pin fail temporarily.
+        return all(not store.pin([name], keep=True) and store.touch([name]) for _ in range(4))
 
-    def pin_softly(self, names: list[Key], ttl_ms: float | None) -> set[Key]:
+    def pin_softly(self, names: list[Key], ttl_ns: int) -> int:
         """Gives the objects a soft pin, as far as the quota allows. Raises KvstoreError.
 
-        Returns the objects that were gone before their pin arrived.
+        Returns how many of them need no further attempt.
         """
-        pin = partial(self._pin_for, ttl_ms)
-        if pin(names) == len(names):
-            return set()
-        return self._find_gone(names, pin) or set()
-
-    def _pin_for(self, ttl_ms: float | None, names: list[Key]) -> int:
-        ttl_s = SOFT_PIN_S if ttl_ms is None else min(ttl_ms, SOFT_PIN_MS_MAX) / 1000
         try:
-            return self.store._native.pin_for(self.store._resolve(names)[0], int(ttl_s * 1e9), True)
+            return self.store._native.pin_for(self.store._resolve(names)[0], ttl_ns, True)
         # A node older than release 0.5 does not support timed pins, so the client keeps the timer.
         except InvalidArgument:
-            self._pin_until(names, time.monotonic() + ttl_s)
-            return len(names)  # Such pins add up, so the caller must not repeat them.
+            self._pin_until(names, time.monotonic() + ttl_ns / 1e9)
+            return len(names)
 
     def _pin_until(self, names: list[Key], deadline: float) -> None:
         self.store.pin(names)

@@ -15,11 +15,13 @@ from typing import Any, Final
 import kvstore.integrations.mooncake.values as codes
 from kvstore import _core
 from kvstore.integrations.connection import Connection
-from kvstore.integrations.mooncake.objects import Key, Objects, check_keys, names_of
+from kvstore.integrations.mooncake.objects import Key, Objects, check_keys, names_of, soft_pin_ns
 from kvstore.integrations.mooncake.values import ReplicateConfig, SoftPinAction
 
 # Each duration of a soft pin costs a request, so pins that differ by at most 1% share the shortest.
 TTL_RATIO_MAX: Final = 1.01
+# A new value that is gone before its soft pin arrives may also have been evicted, again and again.
+PIN_RETRIES_MAX: Final = 8
 
 
 class Upserts:
@@ -66,8 +68,14 @@ class _UpsertIo:
         # This number identifies the nodes that replied to our last `remove()` call.
         self.reached: int | None = None
         self._keys, self._listed = self.nodes.keys(self.names), 0
-        # These are the deadlines of the old values' soft pins, which the new values inherit.
+        # The new values get soft pins with these deadlines, which may be the old values'.
         self._soft_deadlines_ns: dict[Key, int] = {}
+        self._pin_retries = PIN_RETRIES_MAX
+        if config.with_soft_pin and not config.with_hard_pin:
+            deadline_ns = time.monotonic_ns() + soft_pin_ns(config)
+            self._soft_deadlines_ns = dict.fromkeys(blocks, deadline_ns)
+            self._config = copy(config)
+            self._config.soft_pin_action = SoftPinAction.DISABLE  # `_pin_softly` does it instead.
 
     def look(self, items: list[int]) -> tuple[bool, bool, bool, bool]:
         if len(items) < len(self._left):
@@ -100,9 +108,11 @@ class _UpsertIo:
             others = [name for name, pin in zip(self._left, pinned, strict=True) if not pin]
         if others:
             self._insert(others, self._config)
-        if self._soft_deadlines_ns:
-            self._restore_soft_pins()
-        return [self.results[name] == codes.EXISTS for name in self._left]
+        # A concurrent upsert that has removed a value before its pin saw none, so this one retries.
+        gone = self._pin_softly() if self._soft_deadlines_ns else set()
+        self._pin_retries -= bool(gone)
+        again = gone if self._pin_retries >= 0 else set()
+        return [self.results[name] == codes.EXISTS or name in again for name in self._left]
 
     def compare(self) -> list[bool]:
         return self.nodes.disputed(self._keys, self.reached)
@@ -110,7 +120,8 @@ class _UpsertIo:
     def pause(self, duration_ns: int) -> None:
         time.sleep(duration_ns / 1e9)
 
-    def _restore_soft_pins(self) -> None:
+    def _pin_softly(self) -> set[Key]:
+        """Gives the new values their soft pins, and returns those that were already gone."""
         deadlines_ns, now_ns = self._soft_deadlines_ns, time.monotonic_ns()
         stored = (name for name in self._left if self.results[name] == codes.OK)
         names = [name for name in stored if deadlines_ns.get(name, 0) > now_ns]
@@ -120,10 +131,23 @@ class _UpsertIo:
             if (ttl_ns := deadlines_ns[name] - now_ns) > shared_ns * TTL_RATIO_MAX:
                 shared_ns = ttl_ns
             by_ttl.setdefault(shared_ns, []).append(name)
-        for ttl_ns, group in by_ttl.items():
-            # A concurrent upsert that has removed the new value saw no pin, so this one retries.
-            for name in self._objects.pin_softly(group, ttl_ns / 1e6):
-                self.results[name] = codes.EXISTS
+        return {name for ttl_ns, group in by_ttl.items() for name in self._pin_group(group, ttl_ns)}
+
+    def _pin_group(self, names: list[Key], ttl_ns: int) -> list[Key]:
+        # A full quota refuses the pins of objects that exist. A concurrent upsert can look the same
+        # for a moment, so try four times.
+        for _ in range(4):
+            names = self._not_pinned(names, ttl_ns)
+            if not names or self._objects.store.touch(names) < len(names):
+                return names
+        return []
+
+    def _not_pinned(self, names: list[Key], ttl_ns: int) -> list[Key]:
+        """Pins the objects. The nodes give only a count, so this bisects to find the failures."""
+        if (count := self._objects.pin_softly(names, ttl_ns)) in (0, len(names)):
+            return [] if count else names
+        half = len(names) // 2
+        return self._not_pinned(names[:half], ttl_ns) + self._not_pinned(names[half:], ttl_ns)
 
     def _insert(self, names: list[Key], config: ReplicateConfig) -> None:
         stored = self._objects.insert(names, [self._blocks[name] for name in names], config)

@@ -74,7 +74,8 @@ class Client : public Process {
   }
 
   // Returns whether a node had the first key already. REQUIRES: get() has not found these keys.
-  bool put(const std::vector<BlockKey>& keys, uint32_t value, std::vector<BlockKey> head = {}) {
+  bool put(const std::vector<BlockKey>& keys, uint32_t value, std::vector<BlockKey> head = {},
+           bool of_upsert = false) {
     const size_t skip = head.size();
     head.insert(head.end(), keys.begin(), keys.end());
     const auto request_to = [&](size_t end) {
@@ -94,6 +95,7 @@ class Client : public Process {
       const wire::ClusterNode& node = nodes_[order[step->node]];
       const auto member = chain_map_.member_of(node);
       wire::Put message;
+      message.of_upsert = of_upsert;
       if (long_prefix) {
         message.omitted = static_cast<uint32_t>(skip + step->items.front() - 1);
         message.keys = {head[message.omitted]};
@@ -205,7 +207,7 @@ class Client : public Process {
       return client.located_.map_version == list;
     }
     std::vector<bool> put(const std::vector<bool>& pinned) override {
-      const bool existed = client.put({key}, value);
+      const bool existed = client.put({key}, value, {}, true);
       if (pinned[0]) {
         on_pin(std::nullopt);
         on_pin(client.pin(key));
