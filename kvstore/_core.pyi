@@ -354,7 +354,6 @@ class Server:  # A Server exposes a node or a master to other processes.
     def stop(self, timeout_ns: int) -> bool: ...  # Returns whether all requests finished in time.
 
 def look_for_ucx_at(path: str) -> None: ...  # Names an alternative to the system's UCX library.
-def library_loads() -> int: ...  # This count rises whenever the process loads a shared library.
 def ucx_version() -> tuple[str, str]: ...  # Returns (version, ""), or ("", error) without UCX.
 def connect(
     address: str,

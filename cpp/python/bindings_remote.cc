@@ -1,5 +1,4 @@
 // This file binds both ends of the network: connecting to a node or cluster, and running a server.
-#include <link.h>
 #include <pybind11/stl.h>
 
 #include <system_error>
@@ -358,15 +357,6 @@ void bind_remote(py::module_& m, StoreClass& store) {
   bind_secrets(m);
   m.attr("LATENCY_BOUNDS_NS") = Latencies::kBounds;
   m.def("look_for_ucx_at", &Fabric::look_at);
-  m.def("library_loads", [] {
-    uint64_t loads = 0;
-    const auto read_from_first = [](dl_phdr_info* library, size_t, void* into) {
-      *static_cast<uint64_t*>(into) = library->dlpi_adds;
-      return 1;
-    };
-    dl_iterate_phdr(read_from_first, &loads);
-    return loads;
-  });
   m.def("ucx_version", [] {
     std::string error;
     const Fabrics fabrics = without_gil_if(true, [&] { return Fabric::open_all(&error); });

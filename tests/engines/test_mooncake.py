@@ -310,6 +310,7 @@ def test_unregistered_memory_of_a_gpu_is_refused(node, tmp_path):
     code = f"""
 import io, logging, pathlib, numpy as np
 from gpu import DeviceArray, stand_in
+from nodes import until
 from kvstore.integrations.mooncake import MooncakeDistributedStore
 logging.basicConfig(stream=(log := io.StringIO()))
 host = np.ones(4096, "u1").ctypes
@@ -318,6 +319,7 @@ assert store.setup("here", master_server_addr={node.address!r}) == 0
 assert store.put_from("old", host.data, 4096) == 0
 assert "libcuda" not in pathlib.Path("/proc/self/maps").read_text()
 gpu = DeviceArray.zeros(stand_in(pathlib.Path({str(tmp_path)!r})), (4096,), "u1").address
+until(store._buffers._driver.is_loaded)
 assert store.batch_put_from(["gpu", "host"], [gpu, host.data], [4096] * 2) == [-600, 0]
 assert "call register_buffer first" in log.getvalue(), log.getvalue()
 assert store.batch_put_from_multi_buffers(["gpu"], [[host.data, gpu]], [[8, 8]]) == [-600]

@@ -79,7 +79,7 @@ VENDOR_HEADERS = {
     r"sys/vfs\.h": r"segment\.cc",
     r"liburing\.h": r"disk_queue_uring\.cc",
     r"dlfcn\.h": r"(cuda_driver|ucx_library)\.cc|symbols\.h",
-    r"link\.h": r"(ucx_library|bindings_remote)\.cc",
+    r"link\.h": r"ucx_library\.cc",
     r"sys/eventfd\.h": r"sockets\.cc",
     r"sys/random\.h": r"system\.h",
     r"(immintrin|arm_acle|arm_neon|sys/auxv)\.h": r"(crc32c|sha256|piece_matrix)\.cc",

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import ctypes
 import os
-from typing import Any
+import time
+from typing import Any, Final
 
-from kvstore import _core
-
+# Looking for an absent driver searches the library path, so its absence is trusted for this long.
+# Loading a driver, initialising it and allocating GPU memory take far longer.
+_ABSENT_S: Final = 0.01
 # These constants are from cuda.h: three values of CUpointer_attribute, and CU_MEMORYTYPE_HOST.
 _MEMORY_TYPE, _IS_MANAGED, _DEVICE_ORDINAL, _HOST = 2, 8, 9, 1
 
@@ -20,16 +22,15 @@ class LoadedDriver:
 
     def __init__(self) -> None:
         self._get_attribute: Any = None
-        self._absent_at = -1  # The driver was absent when so many libraries had been loaded.
+        self._absent_until = 0.0
 
     def is_loaded(self) -> bool:
-        # Looking for an absent driver searches the library path, which is too slow for each call.
-        if self._get_attribute is None and (loads := _core.library_loads()) != self._absent_at:
+        if self._get_attribute is None and (now := time.monotonic()) >= self._absent_until:
             try:
                 # PyDLL keeps the GIL, which would otherwise be lost once for each address.
                 function = ctypes.PyDLL("libcuda.so.1", os.RTLD_NOLOAD).cuPointerGetAttribute
             except (OSError, AttributeError):
-                self._absent_at = loads
+                self._absent_until = now + _ABSENT_S
             else:
                 function.argtypes = ctypes.POINTER(ctypes.c_int), ctypes.c_int, ctypes.c_uint64
                 self._get_attribute = function
