@@ -20,6 +20,7 @@ import gc
 import itertools
 import random
 import sys
+import time
 import weakref
 import zlib
 from collections import Counter
@@ -277,9 +278,13 @@ class Trial(rig.Engine):
     def check_nothing_is_held(self):
         pool = self.scheduler.kv_cache_manager.block_pool
         assert pool.get_num_free_blocks() == pool.num_gpu_blocks - 1
+        deadline = time.monotonic() + 10
         for worker in self.workers:
-            usage = worker._store.usage()
-            assert (worker._cache.waiting, usage.leased_blocks, usage.granted_blocks) == ([], 0, 0)
+            assert not worker._cache.waiting
+            # The node counts all ranks, and another rank's last release may still be in flight.
+            while (usage := worker._store.usage()).leased_blocks or usage.granted_blocks:
+                assert time.monotonic() < deadline, f"the node still holds blocks: {usage}"
+                time.sleep(0.002)
         self.scheduler.structured_output_manager.reset_mock()  # It has recorded its calls.
         gc.collect()
         holders = [repr(gc.get_referrers(request))[:300] for request in self.alive]
