@@ -212,13 +212,14 @@ def test_an_upsert_takes_over_the_pin_of_a_rival_on_another_node(tmp_path, monke
             assert (store.get("key"), native(store).usage().pinned_blocks) == (b"last", 1)
 
 
-def test_an_upsert_ends_although_its_value_is_always_evicted_before_its_pin(store, monkeypatch):
+def test_an_upsert_warns_if_its_value_is_always_evicted_before_its_pin(store, monkeypatch, caplog):
     def evict(names, _):
         native(store).remove(names)
         return 0
 
     monkeypatch.setattr(store._objects, "pin_softly", evict)
     assert store.upsert("key", b"value", SOFT) == 0
+    assert "before their soft pins" in caplog.text
 
 
 def test_a_batch_of_upserts_beyond_the_pin_quota_is_put_once(tmp_path, monkeypatch):

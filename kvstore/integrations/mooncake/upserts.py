@@ -111,8 +111,12 @@ class _UpsertIo:
         # A concurrent upsert that has removed a value before its pin saw none, so this one retries.
         gone = self._pin_softly() if self._soft_deadlines_ns else set()
         self._pin_retries -= bool(gone)
-        again = gone if self._pin_retries >= 0 else set()
-        return [self.results[name] == codes.EXISTS or name in again for name in self._left]
+        if gone and self._pin_retries < 0:
+            self._objects.warnings.say(
+                "soft pin", "an upsert's values were evicted or replaced before their soft pins"
+            )
+            gone.clear()
+        return [self.results[name] == codes.EXISTS or name in gone for name in self._left]
 
     def compare(self) -> list[bool]:
         return self.nodes.disputed(self._keys, self.reached)
