@@ -6,16 +6,17 @@ The classes are immutable values, and may be used from any thread.
 from __future__ import annotations
 
 import hashlib
-import json
-import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from kvstore import _core
+from kvstore.facts import facts_spec as facts_spec
+from kvstore.facts import facts_text as facts_text
+from kvstore.facts import read_facts
 from kvstore.spec import OWN_MODELS, OWN_NAMESPACES, BlockSpec
-from kvstore.text import listed
+from kvstore.text import duration_text
 
 # `CAUSES` describes each cause of a cache miss. Each text must fit after the words "The block".
 CAUSES: Final = {
@@ -39,7 +40,6 @@ UNREAD_CAUSES: Final = {
     "load_failed": "was found, but an engine's worker could not load it",
     "incomplete": "was found, but another KV group of its tokens was not",
 }
-SENTENCES: Final = CAUSES | UNREAD_CAUSES
 TIERS: Final = ("dram", "ssd")
 # `SOURCES` has the display text for the three ways in which an engine can get a token's KV.
 SOURCES: Final = {
@@ -54,14 +54,6 @@ _NEARLY_ALL: Final = 0.9
 ID_SHOWN: Final = 12
 # The hit statistics of namespaces that no longer exist are summed under this id.
 _ENDED: Final = b"ended"
-NO_MATCHES: Final = "no prefix has been matched here; in a cluster, only masters see matches"
-
-
-def duration_text(seconds: float) -> str:
-    """Formats a duration, such as "0.4 s", "12 min" or "3.5 h"."""
-    if seconds < 120:
-        return f"{seconds:.1f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
 
 
 @dataclass(frozen=True, slots=True)
@@ -350,69 +342,6 @@ def hit_ratio_of(spaces: Sequence[NamespaceDemand]) -> float | None:
     return saved_tokens(spaces) / tokens if tokens else None
 
 
-def misses_of(of: Demand | NamespaceDemand) -> list[tuple[str, int]]:
-    """Returns (cause, tokens) for misses and failed reads, largest first. Each cause is a key of
-    `SENTENCES`.
-    """
-    counts = {**of.missed_tokens, **of.unread_tokens}
-    return sorted((each for each in counts.items() if each[1]), key=lambda each: -each[1])
-
-
-def period_text(period_s: float) -> str:
-    """Formats a period, such as "in the last 12 min"."""
-    return f"in the last {duration_text(period_s)}" if period_s else "since the start"
-
-
-def unsplit_text(recent: Recent) -> str:
-    """Returns a warning if some engines do not report their own cache hits, or else ""."""
-    if not recent.unsplit_tokens:
-        return ""
-    return (
-        f"{'Other' if recent.shares else 'The'} clients do not report their engines' own hits, so "
-        f"the store added at most {recent.unsplit_hit_tokens / recent.unsplit_tokens:.1%} of the "
-        f"{recent.unsplit_tokens:,} tokens that they looked up {period_text(recent.period_s)}."
-    )
-
-
-def why_no_forecast(period_s: float) -> str:
-    """Checks whether `period_s` seconds of traffic are enough to forecast hit ratios. Returns "" if
-    so, and otherwise a message for the user.
-    """
-    least_s = _core.timing_s("recent_period") / 5
-    if period_s >= least_s:
-        return ""
-    return f"a forecast needs {least_s:g} s of traffic, and there are {duration_text(period_s)}"
-
-
-def gain_text(demand: Demand) -> str:
-    """Formats how much the hit ratio would rise at twice the capacity, such as "+4.2 points".
-    Tokens that the engines already serve from their own caches do not count as a gain. Returns ""
-    if there is no estimate.
-    """
-    today, twice = demand.curve.at(1), demand.curve.at(2)
-    if today is None or twice is None:
-        return ""
-    own = shares[0] if (shares := lasting_shares(demand)) else 0
-    return f"{100 * (max(own, twice.hit_ratio) - max(own, today.hit_ratio)):+.1f} points"
-
-
-def policy_text(demand: Demand) -> str:
-    """Describes the active eviction policy, or returns "" if the server does not report it."""
-    policy, gain = demand.policy_in_force, demand.gain_over_lru
-    victims = {
-        "lru": "the least recently used blocks",
-        "2q": "blocks that were never reused",
-        "lfu": "the least often used blocks",
-        "adaptive": "the prompts least likely to return",
-    }
-    text = f"{policy} ({victims[policy]} go first)" if policy in victims else policy
-    if gain is None:
-        return text
-    if policy == "adaptive":
-        return f"{text}, with {100 * gain:+.1f} points of hit ratio over lru"
-    return f"{text}; it changes to adaptive by itself if that would hit more"
-
-
 def differences(ours: Mapping[str, str], theirs: Mapping[str, str]) -> dict[str, tuple[str, str]]:
     """Returns the fields in which two distinct namespaces differ."""
     pairs = {name: (ours.get(name, ""), theirs.get(name, "")) for name in {**ours, **theirs}}
@@ -518,69 +447,3 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
     if not listed and len(alike) == 1:
         others.remove(alike[0])
     return {space.id: differences(ours, space.spec) for space in others}
-
-
-# ---- engine settings behind a namespace ----------------------------------------------------------
-# Connectors upload their engine's settings, so `kvstore explain` can say why two namespaces differ.
-
-_FACTS_MODEL: Final = "kvstore facts"
-# `_RECORD_BYTES_MAX` is the size of the largest serialised BlockSpec that a server remembers.
-_RECORD_BYTES_MAX: Final = 4096
-_TEXT_BYTES_MAX: Final = 1 << 20
-
-
-@dataclass(frozen=True, slots=True)
-class _FactsSpec(BlockSpec):
-    packed: bytes = b""
-
-    def canonical(self) -> bytes:
-        return BlockSpec.canonical(self) + self.packed
-
-
-def facts_spec(spec: BlockSpec, facts: Mapping[str, str]) -> BlockSpec:
-    """Returns a dummy BlockSpec whose only purpose is to upload an engine's settings.
-
-    Adding the settings to the engine's real BlockSpec would change all of its block keys.
-    """
-    pairs = list(facts.items())
-    while True:
-        # Some engine settings are secret, so the server gets only a short hash of each value.
-        digests = {name: hashlib.sha256(text.encode()).hexdigest()[:6] for name, text in pairs}
-        packed = zlib.compress(json.dumps(digests, separators=(",", ":")).encode(), 9)
-        about = _FactsSpec(
-            _FACTS_MODEL,
-            weights=spec.namespace_id.hex(),
-            tenant=spec.tenant,
-            block_bytes=None,
-            packed=packed,
-        )
-        if len(about.canonical()) <= _RECORD_BYTES_MAX:
-            return about
-        # The settings are too large to send, so merge the last quarter of them into one entry.
-        kept = len(pairs) * 3 // 4
-        pairs = [*pairs[:kept], (f"{pairs[kept][0]} or a later one", repr(pairs[kept:]))]
-
-
-def read_facts(record: bytes) -> tuple[str, dict[str, str]] | None:
-    """Decodes the output of `facts_spec` into a namespace id and a hash of each engine setting.
-
-    Returns None if `record` holds an ordinary BlockSpec.
-    """
-    described = BlockSpec.describe(record)
-    if described.get("model") != _FACTS_MODEL:
-        return None
-    try:
-        packed = record[len(BlockSpec.described(described).canonical()) :]
-        facts = json.loads(zlib.decompressobj().decompress(packed, _TEXT_BYTES_MAX))
-        about = bytes.fromhex(described["weights"]).hex()
-        return about, {str(name): str(digest) for name, digest in facts.items()}
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError, zlib.error):
-        return None  # Any client can upload engine settings, so malformed ones are ignored.
-
-
-def facts_text(ours: Mapping[str, str], theirs: Mapping[str, str]) -> str:
-    """Lists the engine settings that differ between two namespaces. Returns "" if the settings of
-    either namespace are unknown.
-    """
-    names = [name for name in {**ours, **theirs} if ours.get(name) != theirs.get(name)]
-    return listed(names) if ours and theirs else ""

@@ -1,5 +1,5 @@
 """Reads text and TOML files in the encodings that editors, shells and spreadsheets produce, and
-shortens lists for display.
+formats lists and durations for display.
 """
 
 from __future__ import annotations
@@ -69,6 +69,13 @@ def listed(names: Sequence[str]) -> str:
     """Joins names for display, shortening a long list to "a, b, c, d, e and 7 more"."""
     rest = len(names) - NAMES_SHOWN
     return ", ".join(names[:NAMES_SHOWN]) + (f" and {rest:,} more" if rest > 0 else "")
+
+
+def duration_text(seconds: float) -> str:
+    """Formats a duration, such as "0.4 s", "12 min" or "3.5 h"."""
+    if seconds < 120:
+        return f"{seconds:.1f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
 
 
 def plain_name(name: str) -> str:

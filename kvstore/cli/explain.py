@@ -21,8 +21,6 @@ from kvstore.cli.tenants import ASK_S
 from kvstore.config import parse_token, show
 from kvstore.demand import (
     ID_SHOWN,
-    NO_MATCHES,
-    SENTENCES,
     SOURCES,
     Demand,
     Explanation,
@@ -30,21 +28,24 @@ from kvstore.demand import (
     demand_of,
     difference_text,
     differences,
-    duration_text,
-    facts_text,
+    saved_tokens,
+    traffic_s,
+)
+from kvstore.demand_text import (
+    NO_MATCHES,
+    SENTENCES,
     gain_text,
     misses_of,
     period_text,
-    saved_tokens,
-    traffic_s,
     unsplit_text,
     why_no_forecast,
 )
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
+from kvstore.facts import facts_text
 from kvstore.paged.group_match import WRITER_SIZES
 from kvstore.paged.groups import shard_keys
 from kvstore.spec import OWN_MODELS
-from kvstore.text import NAMES_SHOWN, encoding_of
+from kvstore.text import NAMES_SHOWN, duration_text, encoding_of
 
 TOKENS_BYTES_MAX: Final = 64 << 20
 NAMESPACES_MAX: Final = 16

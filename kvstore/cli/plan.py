@@ -42,7 +42,6 @@ from kvstore.cli.traces import (
 )
 from kvstore.config import NODE_POLICY, POLICIES, parse_bytes, parse_seconds, parse_token, size_text
 from kvstore.daemon import charts
-from kvstore.demand import duration_text
 from kvstore.errors import InvalidArgument
 from kvstore.replay.model_files import ModelFiles
 from kvstore.replay.record import Recording
@@ -58,6 +57,7 @@ from kvstore.sim.plan import (
     sizes_for,
     token_bytes_in,
 )
+from kvstore.text import duration_text
 
 BAR_WIDTH: Final = 12
 SHORT_PROMPT_BLOCKS: Final = 8

@@ -28,10 +28,11 @@ from kvstore.cli.shared import ClusterToken, Json, counted, exits, note, print_j
 from kvstore.cli.tenants import call, plain, tenants_table
 from kvstore.config import parse_seconds, parse_token, size_text
 from kvstore.daemon.health import by_cause, headline, node_state
-from kvstore.demand import Demand, duration_text, period_text, policy_text
+from kvstore.demand import Demand
+from kvstore.demand_text import period_text, policy_text
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
 from kvstore.node.options import PORT as NODE_PORT
-from kvstore.text import NAMES_SHOWN, ROWS_SHOWN
+from kvstore.text import NAMES_SHOWN, ROWS_SHOWN, duration_text
 
 EXIT_UNHEALTHY: Final = 1
 

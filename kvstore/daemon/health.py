@@ -15,8 +15,7 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
-from kvstore.demand import duration_text
-from kvstore.text import listed
+from kvstore.text import duration_text, listed
 
 # A node's puts are not kept if it has lately lost this share of their blocks. Its SSD tier may fall
 # behind in a burst, so that has to lose nearly all. Fewer than LOST_MIN blocks prove nothing.

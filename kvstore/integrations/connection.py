@@ -18,8 +18,8 @@ from typing import Any, Final
 
 import kvstore
 from kvstore.config import ConnectOptions
-from kvstore.demand import facts_spec
 from kvstore.errors import NodeRefused, NodeUnavailable
+from kvstore.facts import facts_spec
 from kvstore.integrations.capacity import Capacities
 from kvstore.spec import CHECK_MODEL
 from kvstore.types import Status, Statuses

@@ -14,24 +14,25 @@ from kvstore.config import size_text
 from kvstore.daemon.charts import RATIO, Axis, Point, chart, from_zero
 from kvstore.daemon.health import Problem, by_cause, headline, node_state
 from kvstore.demand import (
-    SENTENCES,
     SOURCES,
     Demand,
     Recent,
     difference_text,
     differences,
-    duration_text,
+    saved_tokens,
+    traffic_s,
+)
+from kvstore.demand_text import (
+    SENTENCES,
     gain_text,
     misses_of,
     period_text,
-    saved_tokens,
-    traffic_s,
     unsplit_text,
     why_no_forecast,
 )
 from kvstore.master.health import HealthWatch
 from kvstore.spec import OWN_MODELS
-from kvstore.text import NAMES_SHOWN, ROWS_SHOWN, listed
+from kvstore.text import NAMES_SHOWN, ROWS_SHOWN, duration_text, listed
 
 SAMPLE_S: Final = 2.0
 SAMPLES: Final = 300

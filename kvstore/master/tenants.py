@@ -14,8 +14,9 @@ from typing import Any, Final
 from kvstore import _core
 from kvstore.config import show
 from kvstore.daemon.log import Log
-from kvstore.demand import NamespaceDemand, demand_of, hit_ratio_of, read_facts
+from kvstore.demand import NamespaceDemand, demand_of, hit_ratio_of
 from kvstore.errors import InvalidArgument
+from kvstore.facts import read_facts
 from kvstore.master.cluster import Node, members
 from kvstore.master.leadership import Leadership
 from kvstore.master.state import Quota, StateUnavailable

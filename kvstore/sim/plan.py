@@ -12,7 +12,8 @@ from dataclasses import dataclass, fields, replace
 from typing import Final
 
 from kvstore.config import NODE_POLICY
-from kvstore.demand import NO_MATCHES, Demand, lasting_shares, traffic_s, why_no_forecast
+from kvstore.demand import Demand, lasting_shares, traffic_s
+from kvstore.demand_text import NO_MATCHES, why_no_forecast
 from kvstore.errors import InvalidArgument
 from kvstore.replay.trace import times
 from kvstore.replay.workload import Request, summarize

@@ -14,7 +14,7 @@ from stored import SECRET, TIMEOUT_S, Stored
 import kvstore
 from kvstore.cli.explain import demand_at
 from kvstore.cli.tenants import call
-from kvstore.demand import facts_spec
+from kvstore.facts import facts_spec
 from kvstore.tokens import tenant_token
 
 pytestmark = pytest.mark.slow

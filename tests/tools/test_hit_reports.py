@@ -11,7 +11,8 @@ from nodes import NodeProcess
 
 import kvstore
 from kvstore.cli.explain import demand_at, summary_lines
-from kvstore.demand import CAUSES, CurvePoint, Demand, LiveCurve, NamespaceDemand, facts_spec
+from kvstore.demand import CAUSES, CurvePoint, Demand, LiveCurve, NamespaceDemand
+from kvstore.facts import facts_spec
 from kvstore.master.status import History, status_page
 from kvstore.tokens import tenant_token
 
