@@ -12,8 +12,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from kvstore import _core
-from kvstore.facts import facts_spec as facts_spec
-from kvstore.facts import facts_text as facts_text
 from kvstore.facts import read_facts
 from kvstore.spec import OWN_MODELS, OWN_NAMESPACES, BlockSpec
 from kvstore.text import duration_text

@@ -30,7 +30,7 @@ struct Label {
   void fields(auto& c) { c(tenant)(model); }
 };
 Label label_in(std::string_view record);
-// An engine creates a dummy namespace to publish its settings (kvstore/demand.py). Given that
+// An engine creates a dummy namespace to publish its settings (kvstore/facts.py). Given that
 // dummy's `record`, this function returns the id of the engine's real namespace. For any other
 // record it returns "".
 std::string described_namespace_id(std::string_view record);

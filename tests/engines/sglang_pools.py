@@ -49,7 +49,7 @@ from sglang.srt.runtime_context import get_context
 from sglang.srt.server_args import ServerArgs
 
 import kvstore
-from kvstore.demand import facts_text
+from kvstore.facts import facts_text
 from kvstore.integrations.sglang import internals, settings, variables
 from kvstore.integrations.sglang.weights import identify
 

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore import BlockSpec
-from kvstore.demand import facts_spec, facts_text, read_facts
+from kvstore.facts import facts_spec, facts_text, read_facts
 from kvstore.integrations.weights import choice_facts, fingerprint, model_name
 
 HUB = "/cache/hub/models--distilbert--distilgpt2/snapshots"
