@@ -350,12 +350,19 @@ std::vector<Holders> Index::locate(std::span<const BlockKey> keys, bool run) con
 
 std::vector<Holders> Index::locate_with_hidden(std::span<const BlockKey> keys) const {
   std::vector<Holders> all(keys.size());
+  locate_with_hidden(keys, [&](size_t i, const Holders& found) { all[i] = found; });
+  return all;
+}
+
+void Index::locate_with_hidden(std::span<const BlockKey> keys,
+                               const std::function<void(size_t, const Holders&)>& use) const {
+  Holders found;
   const auto key_of = [&](size_t i) -> const BlockKey& { return keys[i]; };
   for_each(keys.size(), key_of, [&](size_t i, uint64_t hashed) {
-    holders(keys[i], hashed, true, &all[i]);
+    holders(keys[i], hashed, true, &found);
+    use(i, found);
     return true;
   });
-  return all;
 }
 
 // REQUIRES: the table's mutex is held.

@@ -87,6 +87,9 @@ class Index {
   // first key that no node holds.
   std::vector<Holders> locate(std::span<const BlockKey> keys, bool run) const;
   std::vector<Holders> locate_with_hidden(std::span<const BlockKey> keys) const;
+  // Passes each key's position and holders to `use`, which spares an allocation for each key.
+  void locate_with_hidden(std::span<const BlockKey> keys,
+                          const std::function<void(size_t, const Holders&)>& use) const;
   // Calls `visit` with the holders of each key, in order, until `visit` returns false.
   void for_holders(std::span<const BlockKey> keys,
                    const std::function<bool(const Holders&)>& visit) const;

@@ -28,15 +28,14 @@ std::vector<NamedPutRelay::Located> NamedPutRelay::locate(const wire::Report& re
   for (const auto& [digest, puts] : report.named_puts) {
     std::vector<BlockKey> keys(puts.size());
     std::ranges::transform(puts, keys.begin(), &wire::NamedPut::key);
-    const std::vector<Holders> holders = index_.locate_with_hidden(keys);
-    Located located{{digest, {}}};
-    for (size_t i = 0; i < puts.size(); ++i) {
-      wire::NamedPut& put = located.all.puts.emplace_back(puts[i]);
+    Located located{{digest, puts}};
+    index_.locate_with_hidden(keys, [&](size_t i, const Holders& holders) {
+      wire::NamedPut& put = located.all.puts[i];
       put.at = wire::shifted(put.at, answered_at);
-      for (const NodeNumber number : holders[i].nodes) {
+      for (const NodeNumber number : holders.nodes) {
         if (number != report.node) located.by_other_holder[number].push_back(put);
       }
-    }
+    });
     if (!located.all.puts.empty() && digest.size() == kKeyBytes) all.push_back(std::move(located));
   }
   return all;

@@ -1,6 +1,7 @@
 #include "memory/pool.h"
 
 #include <algorithm>
+#include <array>
 #include <bit>
 #include <cassert>
 #include <cstdio>
@@ -32,16 +33,17 @@ void for_each_run(const Extents& extents, Use&& use) {
   }
 }
 
+// A put looks up dozens of cell sizes for each block, and a division for each would be slow.
+constexpr auto kCellBytes = [] {
+  std::array<uint32_t, kLargeClass + 1> bytes{};
+  for (SizeClass each = 0; each <= kLargeClass; ++each)
+    bytes[each] = kFrameBytes / cells_per_frame(each) / kSlotAlign * kSlotAlign;
+  return bytes;
+}();
+
 }  // namespace
 
-uint32_t cells_per_frame(SizeClass size_class) {
-  if (size_class == kLargeClass) return 256;
-  return (8U + size_class % 8U) << (size_class / 8U + 1);
-}
-
-uint64_t cell_bytes(SizeClass size_class) {
-  return kFrameBytes / cells_per_frame(size_class) / kSlotAlign * kSlotAlign;
-}
+uint64_t cell_bytes(SizeClass size_class) { return kCellBytes[size_class]; }
 
 Shape shape_in(SizeClass size_class, uint64_t bytes) {
   if (size_class != kLargeClass) return {size_class, 1};

@@ -50,7 +50,10 @@ using SizeClass = uint8_t;
 inline constexpr SizeClass kNumClasses = 89;
 inline constexpr SizeClass kLargeClass = kNumClasses;
 
-uint32_t cells_per_frame(SizeClass size_class);
+constexpr uint32_t cells_per_frame(SizeClass size_class) {
+  if (size_class == kLargeClass) return 256;
+  return (8U + size_class % 8U) << (size_class / 8U + 1);
+}
 uint64_t cell_bytes(SizeClass size_class);
 
 // A Shape is the size of a block's allocation, given as a number of fixed-size cells.

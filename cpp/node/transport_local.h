@@ -94,8 +94,8 @@ class LocalTransport final : public Transport {
 
   size_t apply(KeyOperation operation, KeySpan keys) override { return apply(operation, keys, 0); }
   // Applies an operation, such as remove or pin, to each key, and returns how many succeeded.
-  // `results` and `soft_ttls` receive the outcome for each key (see wire::Applied). `ssd_wait` is the timeout for
-  // SSD I/O, or 0 for the default.
+  // `results` and `soft_ttls` receive the outcome for each key (see wire::Applied).
+  // `ssd_wait` is the timeout for SSD I/O, or 0 for the default.
   size_t apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait,
                std::vector<uint8_t>* results = nullptr, PinLimit limit = {},
                std::vector<Nanos>* soft_ttls = nullptr);
