@@ -281,4 +281,9 @@ def _module_path() -> list[str]:
     """
     specs = [importlib.util.find_spec(name) for name in ("lmdb", "xxhash")]
     found = [str(Path(spec.origin).parents[1]) for spec in specs if spec and spec.origin]
-    return list(dict.fromkeys(os.path.abspath(folder) for folder in (*found, *sys.path)))
+    folders = []
+    for folder in (*found, *sys.path):
+        # Imports also skip an entry that is no path, or is relative to a deleted working folder.
+        with contextlib.suppress(TypeError, FileNotFoundError):
+            folders.append(os.path.abspath(folder))
+    return list(dict.fromkeys(folders))

@@ -385,3 +385,13 @@ signal.pause()
     assert journal.read_journal(disk) == before
     with opened(ssd=disk) as store:
         assert held(store, names(90, 10)) == names(90, 10)
+
+
+def test_entries_of_the_module_path_that_imports_ignore_do_no_harm(disk, tmp_path, monkeypatch):
+    (gone := tmp_path / "gone").mkdir()
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "path", ["", *sys.path, None])
+        patch.chdir(gone)
+        gone.rmdir()
+        with opened(ssd=disk) as store:
+            assert store.remove(names(10)) == 10
