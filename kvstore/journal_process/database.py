@@ -219,11 +219,14 @@ def _is_truncated(file: str) -> bool:
     if not os.path.exists(file):
         return False
     with open(file, "rb") as opened:
+        # LMDB 1.0 has a longer page header than 0.9, which moves the metadata by 8 bytes.
+        shift = 8 if opened.read(28)[24:] == _LMDB_MAGIC else 0
+        opened.seek(shift)
         first = opened.read(_META_END)
         if len(first) < _META_END:
             return len(first) > 0
         page_bytes = int.from_bytes(first[40:44], "little")
-        opened.seek(page_bytes)
+        opened.seek(page_bytes + shift)
         metas = (first, opened.read(_META_END))
     if first[16:20] != _LMDB_MAGIC:
         return False  # This is not an LMDB file, and LMDB will report that when opening it.

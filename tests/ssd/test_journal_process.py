@@ -395,3 +395,14 @@ def test_entries_of_the_module_path_that_imports_ignore_do_no_harm(disk, tmp_pat
         gone.rmdir()
         with opened(ssd=disk) as store:
             assert store.remove(names(10)) == 10
+
+
+@pytest.mark.parametrize("version", ["0", "1"])
+def test_a_truncated_journal_is_recognised_in_each_format_of_lmdb(tmp_path, monkeypatch, version):
+    monkeypatch.setenv("LMDB_DEFAULT_LIB_VERSION", version)
+    with opened(ssd=tmp_path) as store:
+        put(store, names(100))
+    assert journal.read_journal(tmp_path)
+    os.truncate(tmp_path / "journal/data.mdb", 8192)
+    with pytest.raises(DiskUnavailable, match="its end is missing"):
+        opened(ssd=tmp_path)
