@@ -34,6 +34,7 @@ _SAFETENSORS_LOAD_FORMATS: Final = (
     "fastsafetensors",
     "runai_streamer",
 )
+_MISTRAL_FILES: Final = "consolidated*.safetensors"
 # These formats read only the files with these names, and ignore the folder's other weights.
 _CHOOSING_LOAD_FORMATS: Final = {
     "pt": ("*.pt",),
@@ -126,30 +127,40 @@ def identity_of(
     return Identity(digest.hexdigest()[:32], facts)
 
 
-def choice_facts(load_format: str, folder: Path) -> list[tuple[str, str]]:
-    """Returns what to hash if the folder has several sets of weights, and this format reads another
-    one than "auto" does.
+def choice_facts(
+    load_format: str, folder: Path, *, prefers_mistral: bool = False
+) -> list[tuple[str, str]]:
+    """Returns what to hash if the folder has several sets of weights, of which this format or the
+    checkpoint's index chooses one.
+
+    `prefers_mistral` says whether the engine's "auto" reads Mistral's files if there are others.
     """
-    patterns = _CHOOSING_LOAD_FORMATS.get(load_format, ("*",))
-    usual = [*folder.glob("*.safetensors"), *folder.glob("pytorch_model*.bin")]
-    if all(any(map(path.match, patterns)) for path in usual):
-        return []
-    return [("--load-format", f"only {patterns[0]}")]
+    usual = {*folder.glob("*.safetensors"), *folder.glob("pytorch_model*.bin")}
+    if patterns := _CHOOSING_LOAD_FORMATS.get(load_format):
+        reads_all = all(any(map(path.match, patterns)) for path in usual)
+        return [] if reads_all else [("--load-format", f"only {patterns[0]}")]
+    facts, listed, of_mistral = [], _listed_shards(folder), set(folder.glob(_MISTRAL_FILES))
+    reads_mistral = prefers_mistral if load_format == "auto" else load_format == "mistral"
+    if of_mistral and (usual | listed) - of_mistral and reads_mistral != prefers_mistral:
+        facts.append(("--load-format", f"{'only' if reads_mistral else 'no'} {_MISTRAL_FILES}"))
+    if listed and set(folder.glob("*.safetensors")) - of_mistral - listed:
+        facts.append(("the index's files", " ".join(sorted(path.name for path in listed))))
+    return facts
 
 
-def _shards_in_subfolders(folder: Path) -> list[Path]:
-    """Returns the weight files that the checkpoint's index lists outside its top folder."""
+def _listed_shards(folder: Path) -> set[Path]:
+    """Returns the weight files that the checkpoint's index lists."""
     try:
         names = json.loads((folder / "model.safetensors.index.json").read_bytes())["weight_map"]
         paths = {folder / name for name in names.values()}
     except (OSError, ValueError, LookupError, TypeError, AttributeError):
-        return []  # An engine cannot follow a missing or damaged index either.
-    return sorted(path for path in paths if path.parent != folder and path.is_file())
+        return set()  # An engine cannot follow a missing or damaged index either.
+    return {path for path in paths if path.is_file()}
 
 
 def _weight_files(folder: Path, load_format: str | None) -> list[Path]:
     files = sorted(path for path in folder.iterdir() if path.suffix in _SUFFIXES)
-    files += _shards_in_subfolders(folder)
+    files += sorted(path for path in _listed_shards(folder) if path.parent != folder)
     if load_format is not None:
         files = [path for path in files if not _TRAINER_STATE_FILES.fullmatch(path.name)]
     if load_format in _SAFETENSORS_LOAD_FORMATS and any(

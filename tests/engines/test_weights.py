@@ -41,6 +41,29 @@ def test_a_loader_counts_only_if_it_passes_over_the_usual_weights(tmp_path) -> N
     assert [] != choice_facts("sharded_state", tmp_path) != choice_facts("pt", tmp_path) != []
 
 
+def test_the_choice_between_mistrals_files_and_the_usual_ones_counts(tmp_path) -> None:
+    def separated(**engine: bool) -> list[str]:
+        formats = ("auto", "mistral", "safetensors")
+        return [name for name in formats if choice_facts(name, tmp_path, **engine)]
+
+    (tmp_path / "consolidated.safetensors").touch()
+    assert separated() == []
+    (tmp_path / "model.safetensors").touch()
+    assert separated() == ["mistral"]
+    assert separated(prefers_mistral=True) == ["safetensors"]
+
+
+def test_an_index_counts_only_if_it_passes_over_some_weights(tmp_path) -> None:
+    def with_index_of(name: str) -> list[tuple[str, str]]:
+        (tmp_path / f"{name}.safetensors").touch()
+        index = f'{{"weight_map": {{"w": "{name}.safetensors"}}}}'
+        (tmp_path / "model.safetensors.index.json").write_text(index)
+        return choice_facts("auto", tmp_path)
+
+    assert with_index_of("base") == []
+    assert with_index_of("tuned") != with_index_of("base")
+
+
 def test_of_too_many_files_the_last_are_named_together() -> None:
     spec, files = BlockSpec("m", block_bytes=None), {f"file {n}": str(n) for n in range(2000)}
 

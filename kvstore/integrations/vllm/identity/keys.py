@@ -73,7 +73,8 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
         ]
         if not named and load.load_format != "dummy" and draft.model != model.model:
             folder = _folder(draft, load)
-            files = identity_of(folder, choice_facts(loaders[-1].load_format, folder), load_format)
+            choice = choice_facts(loaders[-1].load_format, folder, prefers_mistral=True)
+            files = identity_of(folder, choice, load_format)
             more.append(("the draft's files", files.fingerprint))
     if named or load.load_format == "dummy":
         name = ('the option "weights"', named) if named else ("--seed", f"dummy {model.seed}")
@@ -83,7 +84,8 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
         if model.model_weights:
             more += setting_facts([f"model_weights={model.model_weights}"])
         folder = _folder(model, load)
-        found = identity_of(folder, more + choice_facts(load.load_format, folder), load_format)
+        more += choice_facts(load.load_format, folder, prefers_mistral=True)
+        found = identity_of(folder, more, load_format)
     del found.facts["config"]
     return Identity(found.fingerprint, config_facts("config", json.loads(config)) | found.facts)
 
