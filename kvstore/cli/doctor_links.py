@@ -13,8 +13,8 @@ from kvstore.cli.doctor_memory import Finding
 
 # This table maps a link speed in GT/s to its PCIe generation.
 _GENERATIONS: Final = {"2.5": 1, "5": 2, "8": 3, "16": 4, "32": 5, "64": 6}
-# Each GPU needs five checksum threads, at about 10 GB/s each, to keep up with a PCIe 5 link.
 _NVML_SETTINGS_V1: Final = 0x1000014  # NVML puts a structure's version above its size.
+# Each GPU needs five checksum threads, at about 10 GB/s each, to keep up with a PCIe 5 link.
 _CHECKERS_MIN: Final = 5
 
 
