@@ -31,7 +31,8 @@ KINDS = {
     ),
     "images": (
         {"model": "llava", "skip_tokenizer_init": False},
-        [([*TEXT[:70], IMAGE, *TEXT[70:170]], {"image": 1}, 224)],
+        # Before 0.6, an image's keys did not cover the processor's files.
+        [([*TEXT[:70], IMAGE, *TEXT[70:170]], {"image": 1}, 64)],
     ),
 }
 

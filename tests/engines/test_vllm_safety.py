@@ -166,6 +166,16 @@ def test_settings_that_change_the_kv_change_the_keys(tmp_path):
 # ---- images --------------------------------------------------------------------------------------
 
 
+def test_an_edit_of_the_processors_settings_changes_the_keys_of_images(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        found = []
+        for name in ("processor", "preprocessor", "video_preprocessor"):
+            for pixels in (1024, 4096):
+                (tmp_path / f"{name}_config.json").write_text(f'{{"max_pixels": {pixels}}}')
+                found.append(python.check(function="keys_of_a_prompt", folder=str(tmp_path))[0])
+    assert [len(set(block)) for block in zip(*found, strict=True)] == [1, 6, 1]
+
+
 @pytest.mark.parametrize("hashed", [True, False], ids=["hashed", "counted"])
 def test_another_requests_image_is_never_served(tmp_path, node, hashed):
     before, after = prompts(70, 100)

@@ -200,7 +200,7 @@ def weights_differ(folder, version=None, **changes):
         return len({weights_of(config, "").fingerprint for config in configs}) == 2
 
 
-def keys_of_a_prompt(media=None, tower_lora=False, mask=None):
+def keys_of_a_prompt(media=None, tower_lora=False, mask=None, folder="."):
     """Returns the extra keys of a three-block prompt, and the first token that has no key.
 
     The prompt has a LoRA adapter, embeddings, and an image in its second block.
@@ -208,7 +208,9 @@ def keys_of_a_prompt(media=None, tower_lora=False, mask=None):
     from kvstore.integrations.vllm.identity.keys import RequestKeys
 
     config = SimpleNamespace(
-        model_config=SimpleNamespace(multimodal_config=MultiModalConfig(**media or {})),
+        model_config=SimpleNamespace(
+            model=folder, multimodal_config=MultiModalConfig(**media or {})
+        ),
         cache_config=SimpleNamespace(enable_prefix_caching=True),
         lora_config=SimpleNamespace(enable_tower_connector_lora=tower_lora),
     )

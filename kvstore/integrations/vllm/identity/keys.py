@@ -72,7 +72,7 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
             ("the draft's configuration or path", _config_text(draft, nested_paths=not draft_name)),
         ]
         if not named and load.load_format != "dummy" and draft.model != model.model:
-            folder = _folder(draft, load)
+            folder = _folder(draft, load.download_dir)
             choice = choice_facts(loaders[-1].load_format, folder, prefers_mistral=True)
             files = identity_of(folder, choice, load_format)
             more.append(("the draft's files", files.fingerprint))
@@ -83,7 +83,7 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
         # Some loaders read the weights from `model_weights` instead of the model's folder.
         if model.model_weights:
             more += setting_facts([f"model_weights={model.model_weights}"])
-        folder = _folder(model, load)
+        folder = _folder(model, load.download_dir)
         more += choice_facts(load.load_format, folder, prefers_mistral=True)
         found = identity_of(folder, more, load_format)
     del found.facts["config"]
@@ -155,11 +155,11 @@ def _config_text(model: Any, *, nested_paths: bool = True) -> str:
     return json.dumps(about if nested_paths else _without_paths(about), sort_keys=True, default=str)
 
 
-def _folder(model: Any, load: Any) -> Path:
-    """Returns the local folder that holds the weight files, without downloading anything."""
+def _folder(model: Any, cache_dir: str | None) -> Path:
+    """Returns the local folder that holds the model's files, without downloading anything."""
     if Path(model.model).is_dir():
         return Path(model.model)
-    where = {"revision": model.revision, "cache_dir": load.download_dir, "local_files_only": True}
+    where = {"revision": model.revision, "cache_dir": cache_dir, "local_files_only": True}
     try:
         if internals.environment("VLLM_USE_MODELSCOPE"):
             from modelscope.hub.snapshot_download import snapshot_download as in_modelscope
@@ -197,8 +197,20 @@ def media_settings(vllm_config: Any) -> str:
     settings = {name: getattr(media, name) for name in _MEDIA_SETTINGS}
     if settings["video_pruning_rate"]:
         settings["video_pruning_method"] = media.video_pruning_method
+    settings["processor"] = _processor_digest(vllm_config.model_config)
     given = {name: value for name, value in settings.items() if value}
     return json.dumps(given, sort_keys=True, default=str) if given else ""
+
+
+def _processor_digest(model: Any) -> str:
+    """Hashes the files that say how media are resized and scaled. Returns "" if there are none."""
+    try:
+        folder = _folder(model, None)  # --download-dir applies only to the weights.
+    except InvalidArgument:
+        return ""
+    files = sorted(folder.glob("*processor_config.json"))
+    texts = [f"{path.name}:{path.read_bytes().hex()}" for path in files if path.is_file()]
+    return fingerprint(None, *texts) if texts else ""
 
 
 def extra_keys(request: Any, blocks: range, size: int) -> list[tuple[Any, ...] | None] | None:
