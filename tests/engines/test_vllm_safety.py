@@ -176,6 +176,14 @@ def test_an_edit_of_the_processors_settings_changes_the_keys_of_images(tmp_path)
     assert [len(set(block)) for block in zip(*found, strict=True)] == [1, 6, 1]
 
 
+def test_the_processor_does_not_count_for_an_engine_that_accepts_only_text(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        of = partial(python.check, function="media_settings_of", folder=python.make(model="llava"))
+        assert of(limit_mm_per_prompt={"video": 0}) == of() != ""
+        if RELEASE >= 32:  # The tier needs this release.
+            assert of(language_model_only=True) == of(limit_mm_per_prompt={"image": 0}) == ""
+
+
 @pytest.mark.parametrize("hashed", [True, False], ids=["hashed", "counted"])
 def test_another_requests_image_is_never_served(tmp_path, node, hashed):
     before, after = prompts(70, 100)

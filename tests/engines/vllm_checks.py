@@ -200,6 +200,13 @@ def weights_differ(folder, version=None, **changes):
         return len({weights_of(config, "").fingerprint for config in configs}) == 2
 
 
+def media_settings_of(folder, **arguments):
+    """Returns what the tier's namespace says about the media of an engine with these arguments."""
+    from kvstore.integrations.vllm.identity.keys import media_settings
+
+    return media_settings(EngineArgs(model=folder, **arguments).create_engine_config())
+
+
 def keys_of_a_prompt(media=None, tower_lora=False, mask=None, folder="."):
     """Returns the extra keys of a three-block prompt, and the first token that has no key.
 

@@ -321,6 +321,11 @@ def draft_load_config(vllm_config: Any) -> Any:
     return vllm_config.speculative_config.draft_load_config or vllm_config.load_config
 
 
+def accepts_media(model_config: Any) -> bool:
+    """Returns False if vLLM says that it runs the model on text only."""
+    return bool(getattr(model_config, "supports_multimodal_inputs", True))
+
+
 def named_backends(vllm_config: Any) -> list[str] | None:
     """Returns the attention backends that the user has named, or None if vLLM chooses one."""
     attention = vllm_config.attention_config

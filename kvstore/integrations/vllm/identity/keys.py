@@ -197,7 +197,8 @@ def media_settings(vllm_config: Any) -> str:
     settings = {name: getattr(media, name) for name in _MEDIA_SETTINGS}
     if settings["video_pruning_rate"]:
         settings["video_pruning_method"] = media.video_pruning_method
-    settings["processor"] = _processor_digest(vllm_config.model_config)
+    if internals.accepts_media(vllm_config.model_config):
+        settings["processor"] = _processor_digest(vllm_config.model_config)
     given = {name: value for name, value in settings.items() if value}
     return json.dumps(given, sort_keys=True, default=str) if given else ""
 
