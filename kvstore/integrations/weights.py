@@ -8,6 +8,7 @@ A change to only a few small tensors may go unnoticed. Users must then set the "
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import os
@@ -102,6 +103,15 @@ def fingerprint(folder: Path | None, *more: str) -> str:
     The folder's name does not affect the result. Raises InvalidArgument if it has no weight files.
     """
     return identity_of(folder, [("", text) for text in more]).fingerprint
+
+
+def files_digest(folder: Path, pattern: str) -> str:
+    """Hashes the whole of each file that matches `pattern`. Returns "" if there is none."""
+    texts = []
+    for path in sorted(folder.glob(pattern)):
+        with contextlib.suppress(OSError):  # The engine cannot have read this file either.
+            texts.append(f"{path.name}:{hashlib.sha256(path.read_bytes()).hexdigest()}")
+    return fingerprint(None, *texts) if texts else ""
 
 
 def identity_of(

@@ -184,6 +184,15 @@ def test_the_processor_does_not_count_for_an_engine_that_accepts_only_text(tmp_p
             assert of(language_model_only=True) == of(limit_mm_per_prompt={"image": 0}) == ""
 
 
+def test_the_keys_of_images_do_not_depend_on_which_files_a_host_has_fetched(tmp_path):
+    files = ["preprocessor_config.json", "video_preprocessor_config.json"]
+    with Engine(tmp_path, model=None) as python:
+        keys = partial(python.check, function="keys_with_a_hub_cache")
+        whole = keys(cache=str(tmp_path / "whole"), cached=files)
+        assert keys(cache=str(tmp_path / "part"), cached=files[:1]) == whole
+        assert keys(cache=str(tmp_path / "offline"), cached=files[:1], online=False) != whole
+
+
 @pytest.mark.parametrize("hashed", [True, False], ids=["hashed", "counted"])
 def test_another_requests_image_is_never_served(tmp_path, node, hashed):
     before, after = prompts(70, 100)

@@ -7,9 +7,11 @@ import copy
 import dataclasses
 import importlib
 import os
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
+import huggingface_hub
 import numpy as np
 import torch
 import vllm
@@ -216,7 +218,7 @@ def keys_of_a_prompt(media=None, tower_lora=False, mask=None, folder="."):
 
     config = SimpleNamespace(
         model_config=SimpleNamespace(
-            model=folder, multimodal_config=MultiModalConfig(**media or {})
+            model=folder, revision=None, multimodal_config=MultiModalConfig(**media or {})
         ),
         cache_config=SimpleNamespace(enable_prefix_caching=True),
         lora_config=SimpleNamespace(enable_tower_connector_lora=tower_lora),
@@ -232,6 +234,27 @@ def keys_of_a_prompt(media=None, tower_lora=False, mask=None, folder="."):
     )
     keys = RequestKeys(config)
     return keys.extra(request, range(3), 4, b"digest"), keys.end(request)
+
+
+def keys_with_a_hub_cache(cache, cached, online=True):
+    """Returns `keys_of_a_prompt` for a hub's model, of which the cache has only these files."""
+    commit, repository = "0" * 40, Path(cache, "models--owner--name")
+    for folder in ("refs", f"snapshots/{commit}"):
+        (repository / folder).mkdir(parents=True)
+    (repository / "refs/main").write_text(commit)
+
+    def download(_, name, **__):
+        (path := repository / "snapshots" / commit / name).write_text("{}")
+        return path
+
+    for name in cached:
+        download("", name)
+    hub = mock.Mock(side_effect=download if online else ConnectionError)
+    with (
+        mock.patch.object(huggingface_hub.constants, "HF_HUB_CACHE", cache),
+        mock.patch.object(huggingface_hub.HfApi, "hf_hub_download", hub),
+    ):
+        return keys_of_a_prompt(folder="owner/name")
 
 
 def order_in_runner_v2():

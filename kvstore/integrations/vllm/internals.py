@@ -326,6 +326,15 @@ def accepts_media(model_config: Any) -> bool:
     return bool(getattr(model_config, "supports_multimodal_inputs", True))
 
 
+def cache_hub_file(repository: str, revision: str | None, name: str) -> None:
+    """Lets vLLM fetch a small file of a Hugging Face model, unless the cache knows about it."""
+    if os.path.exists(repository) or environment("VLLM_USE_MODELSCOPE"):
+        return
+    # The engine has loaded without this file, so no error of the hub may stop it.
+    with contextlib.suppress(Exception):
+        _name("vllm.transformers_utils.repo_utils", "get_hf_file_bytes")(name, repository, revision)
+
+
 def named_backends(vllm_config: Any) -> list[str] | None:
     """Returns the attention backends that the user has named, or None if vLLM chooses one."""
     attention = vllm_config.attention_config

@@ -18,6 +18,7 @@ from kvstore.integrations.weights import (
     Identity,
     choice_facts,
     config_facts,
+    files_digest,
     fingerprint,
     identity_of,
     model_name,
@@ -72,7 +73,7 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
             ("the draft's configuration or path", _config_text(draft, nested_paths=not draft_name)),
         ]
         if not named and load.load_format != "dummy" and draft.model != model.model:
-            folder = _folder(draft, load.download_dir)
+            folder = _folder(draft.model, draft.revision, load.download_dir)
             choice = choice_facts(loaders[-1].load_format, folder, prefers_mistral=True)
             files = identity_of(folder, choice, load_format)
             more.append(("the draft's files", files.fingerprint))
@@ -83,7 +84,7 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
         # Some loaders read the weights from `model_weights` instead of the model's folder.
         if model.model_weights:
             more += setting_facts([f"model_weights={model.model_weights}"])
-        folder = _folder(model, load.download_dir)
+        folder = _folder(model.model, model.revision, load.download_dir)
         more += choice_facts(load.load_format, folder, prefers_mistral=True)
         found = identity_of(folder, more, load_format)
     del found.facts["config"]
@@ -155,23 +156,23 @@ def _config_text(model: Any, *, nested_paths: bool = True) -> str:
     return json.dumps(about if nested_paths else _without_paths(about), sort_keys=True, default=str)
 
 
-def _folder(model: Any, cache_dir: str | None) -> Path:
+def _folder(path: str, revision: str | None, cache_dir: str | None) -> Path:
     """Returns the local folder that holds the model's files, without downloading anything."""
-    if Path(model.model).is_dir():
-        return Path(model.model)
-    where = {"revision": model.revision, "cache_dir": cache_dir, "local_files_only": True}
+    if Path(path).is_dir():
+        return Path(path)
+    where = {"revision": revision, "cache_dir": cache_dir, "local_files_only": True}
     try:
         if internals.environment("VLLM_USE_MODELSCOPE"):
             from modelscope.hub.snapshot_download import snapshot_download as in_modelscope
 
-            return Path(in_modelscope(model.model, **where))
+            return Path(in_modelscope(path, **where))
         from huggingface_hub import snapshot_download
 
         # vLLM may not have downloaded every file. Ignoring "*" makes a partial folder acceptable.
-        return Path(snapshot_download(model.model, ignore_patterns="*", **where))
+        return Path(snapshot_download(path, ignore_patterns="*", **where))
     except Exception as error:  # Each model hub raises its own exception types.
         raise InvalidArgument(
-            f"the weight files of {model.model} are not found on the scheduler's host ({error}); "
+            f"the weight files of {path} are not found on the scheduler's host ({error}); "
             'name the weights yourself, by "weights" in kv_connector_extra_config'
         ) from error
 
@@ -205,13 +206,17 @@ def media_settings(vllm_config: Any) -> str:
 
 def _processor_digest(model: Any) -> str:
     """Hashes the files that say how media are resized and scaled. Returns "" if there are none."""
+    # vLLM has fetched the other files by now, but may fetch this one only for the first video.
+    internals.cache_hub_file(model.model, model.revision, "video_preprocessor_config.json")
+    return _files_digest(model.model, model.revision, "*processor_config.json")
+
+
+def _files_digest(path: str, revision: str | None, pattern: str) -> str:
     try:
-        folder = _folder(model, None)  # --download-dir applies only to the weights.
+        # --download-dir applies only to the weights.
+        return files_digest(_folder(path, revision, None), pattern)
     except InvalidArgument:
         return ""
-    files = sorted(folder.glob("*processor_config.json"))
-    texts = [f"{path.name}:{path.read_bytes().hex()}" for path in files if path.is_file()]
-    return fingerprint(None, *texts) if texts else ""
 
 
 def extra_keys(request: Any, blocks: range, size: int) -> list[tuple[Any, ...] | None] | None:
