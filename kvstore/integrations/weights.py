@@ -36,6 +36,8 @@ _SAFETENSORS_LOAD_FORMATS: Final = (
     "runai_streamer",
 )
 _MISTRAL_FILES: Final = "consolidated*.safetensors"
+# Many indexes leave out this file. It adds a draft's layers, and replaces none of the model's.
+_MTP_FILE: Final = re.compile(r"(model[-_])?mtp\.safetensors")
 # These formats read only the files with these names, and ignore the folder's other weights.
 _CHOOSING_LOAD_FORMATS: Final = {
     "pt": ("*.pt",),
@@ -153,15 +155,18 @@ def choice_facts(
     reads_mistral = prefers_mistral if load_format == "auto" else load_format == "mistral"
     if of_mistral and (usual | listed) - of_mistral and reads_mistral != prefers_mistral:
         facts.append(("--load-format", f"{'only' if reads_mistral else 'no'} {_MISTRAL_FILES}"))
-    if listed and set(folder.glob("*.safetensors")) - of_mistral - listed:
+    offered = set(folder.glob("*.safetensors")) - of_mistral
+    if of_mistral and reads_mistral:
+        offered, listed = of_mistral, _listed_shards(folder, "consolidated")
+    if listed and not all(_MTP_FILE.fullmatch(path.name) for path in offered - listed):
         facts.append(("the index's files", " ".join(sorted(path.name for path in listed))))
     return facts
 
 
-def _listed_shards(folder: Path) -> set[Path]:
+def _listed_shards(folder: Path, stem: str = "model") -> set[Path]:
     """Returns the weight files that the checkpoint's index lists."""
     try:
-        names = json.loads((folder / "model.safetensors.index.json").read_bytes())["weight_map"]
+        names = json.loads((folder / f"{stem}.safetensors.index.json").read_bytes())["weight_map"]
         paths = {folder / name for name in names.values()}
     except (OSError, ValueError, LookupError, TypeError, AttributeError):
         return set()  # An engine cannot follow a missing or damaged index either.

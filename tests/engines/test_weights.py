@@ -53,13 +53,15 @@ def test_the_choice_between_mistrals_files_and_the_usual_ones_counts(tmp_path) -
     assert separated(prefers_mistral=True) == ["safetensors"]
 
 
-def test_an_index_counts_only_if_it_passes_over_some_weights(tmp_path) -> None:
+@pytest.mark.parametrize("stem", ["model", "consolidated"])
+def test_an_index_counts_only_if_it_passes_over_some_weights(tmp_path, stem) -> None:
     def with_index_of(name: str) -> list[tuple[str, str]]:
-        (tmp_path / f"{name}.safetensors").touch()
-        index = f'{{"weight_map": {{"w": "{name}.safetensors"}}}}'
-        (tmp_path / "model.safetensors.index.json").write_text(index)
-        return choice_facts("auto", tmp_path)
+        (tmp_path / f"{stem}-{name}.safetensors").touch()
+        index = f'{{"weight_map": {{"w": "{stem}-{name}.safetensors"}}}}'
+        (tmp_path / f"{stem}.safetensors.index.json").write_text(index)
+        return choice_facts("auto", tmp_path, prefers_mistral=True)
 
+    (tmp_path / "mtp.safetensors").touch()
     assert with_index_of("base") == []
     assert with_index_of("tuned") != with_index_of("base")
 
