@@ -13,10 +13,10 @@ import hashlib
 import json
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from kvstore.errors import InvalidArgument
 
@@ -80,12 +80,13 @@ def is_private(weights: Identity) -> bool:
     return weights.facts.get('the option "weights"', "").startswith(_PRIVATE)
 
 
-def reads_tokenizer(config: object) -> bool:
+def reads_tokenizer(fields: Mapping[str, Any]) -> bool:
     """Returns whether a model with this configuration computes other KV with another tokenizer.
 
-    Engram layers build a lookup table from the tokenizer.
+    DeepSeek's Engram layers build a compressed vocabulary from the tokenizer.
     """
-    return "engram" in str(config)
+    parts = (fields, *(each for each in fields.values() if isinstance(each, dict)))
+    return any(part.get("engram_compressed_vocab_size") for part in parts)
 
 
 def model_name(named: str) -> str:

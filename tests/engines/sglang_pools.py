@@ -359,6 +359,18 @@ def check_keys_follow_the_weight_files_and_the_settings():
     assert backend(mla("page_first"), extra={}, tp_size=2).batch_set_v1(keys, slots(1)) == [False]
 
 
+def check_an_edited_tokenizer_separates_only_a_model_that_builds_a_table_from_it():
+    for size, namespaces in ((0, 1), (9, 2)):
+        folder, found = Path(sys.argv[2], f"engram-{size}"), set()
+        fields = {"architectures": ["LlamaForCausalLM"], "engram_compressed_vocab_size": size}
+        transformers.LlamaConfig(**fields).save_pretrained(folder)
+        for text in ("first", "second", "first"):
+            (folder / "tokenizer.json").write_text(text)
+            serving(model_path=str(folder))
+            found.add(identify("named")[1].fingerprint)
+        assert len(found) == namespaces
+
+
 def check_later_releases_ignore_unloaded_files_and_explain_names_them():
     folder = Path(sys.argv[2], "trained")
     folder.mkdir()

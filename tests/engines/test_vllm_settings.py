@@ -105,9 +105,15 @@ def test_another_tokenizer_separates_only_a_model_that_builds_a_table_from_it(tm
     with Engine(tmp_path, model=None) as python:
         llama, other = python.make(model="llama"), python.make(model="llama-tuned")
         config = shutil.copytree(llama, tmp_path / "llama") / "config.json"
-        config.write_text(json.dumps(json.loads(config.read_text()) | {"engram_layer_ids": [1]}))
+        engram = {"engram_layer_ids": [1], "engram_compressed_vocab_size": 9}
+        config.write_text(json.dumps(json.loads(config.read_text()) | engram))
         differs = partial(python.check, function="weights_differ", tokenizer=other)
         assert [differs(folder=each) for each in (llama, str(config.parent))] == [False, True]
+        copy = shutil.copytree(config.parent, tmp_path / "copy")
+        differs = partial(python.check, function="weights_differ", folder=str(config.parent))
+        assert not differs(model=str(copy))
+        (copy / "tokenizer.json").write_text("{}")
+        assert differs(model=str(copy))
 
 
 def test_later_releases_ignore_unloaded_files_and_the_spelling_of_a_dtype(tmp_path):

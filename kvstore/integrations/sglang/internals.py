@@ -95,6 +95,13 @@ def served_weights() -> Weights:
     )
 
 
+def tokenizer_source() -> tuple[str, str | None]:
+    """Returns the path and the revision of the server's tokenizer."""
+    from sglang.srt.runtime_context import get_model, get_serving
+
+    return get_serving().tokenizer_path or get_model().model_path, get_model().revision
+
+
 def weight_version() -> str:
     """Returns SGLang's weight version, which a trainer may change while the server runs."""
     from sglang.srt.runtime_context import get_serving

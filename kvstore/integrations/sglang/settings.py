@@ -11,8 +11,6 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from kvstore.integrations.weights import reads_tokenizer
-
 _ACTIVATION_DTYPES: Final = (
     "deepep_dispatcher_output_dtype",
     "flashinfer_a2a_dispatch_type",
@@ -71,7 +69,8 @@ def separating_by_model(
     backends = set(filter(values.get, ("attention_backend", "prefill_attention_backend")))
     if backends and "gemma" in model()["model_type"] and model().get("vision_config"):
         found |= backends
-    if values["tokenizer_path"] not in (None, values["model_path"]) and reads_tokenizer(model()):
+    # This covers more models than `reads_tokenizer` does, so that they keep their keys.
+    if values["tokenizer_path"] not in (None, values["model_path"]) and "engram" in str(model()):
         found.add("tokenizer_path")
     return found
 

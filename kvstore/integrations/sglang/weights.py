@@ -17,6 +17,7 @@ from kvstore.integrations.sglang.internals import (
     resolved_dtype,
     served_weights,
     sglang_version,
+    tokenizer_source,
     updates,
     variables,
     weight_version,
@@ -33,9 +34,11 @@ from kvstore.integrations.sglang.writers import BACKENDS, OF_CODED_PAGES, activa
 from kvstore.integrations.weights import (
     Identity,
     choice_facts,
+    files_digest,
     identity_of,
     model_name,
     private_name,
+    reads_tokenizer,
     setting_facts,
 )
 
@@ -78,7 +81,7 @@ def identify(named: str) -> tuple[str, Identity]:
             more.append((f"{role}'s context length", str(length)))
             details |= {f"{name} of {role}": text for name, text in files.facts.items()}
     more += [(f"--lora-paths ({number})", text) for number, text in enumerate(lora_facts())]
-    found = identity_of(None, more + of_server)
+    found = identity_of(None, more + of_server + _tokenizer_facts())
     return model_name(weights.sources[0][0]), Identity(found.fingerprint, found.facts | details)
 
 
@@ -111,6 +114,15 @@ def _server_facts() -> list[tuple[str, str]]:
         _log.warning("kvstore shares pages only with servers that agree in %s", names)
     release = [("SGLang's release", fact) for fact in SGLANG.namespace_facts(version)]
     return release + setting_facts(settings)
+
+
+def _tokenizer_facts() -> list[tuple[str, str]]:
+    try:
+        # --download-dir applies only to the weights.
+        digest = files_digest(_folder(*tokenizer_source(), None), "tokenizer.json")
+    except InvalidArgument:
+        return []
+    return [("tokenizer.json", digest)] if digest and reads_tokenizer(model_fields()) else []
 
 
 def _identify_files(folder: Path, weights: Weights) -> tuple[Identity, str]:

@@ -59,8 +59,13 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     if "longrope" in config:  # LongRoPE's scaling factors depend on the maximum model length.
         more.append(("--max-model-len", str(model.max_model_len)))
     more += setting_facts(_overrides(model))
-    if model.tokenizer != model.model and reads_tokenizer(config):
-        more += setting_facts(_logged([f"--tokenizer={model.tokenizer}"]))
+    if reads_tokenizer(json.loads(config)):
+        if model.tokenizer != model.model:
+            more += setting_facts(_logged([f"--tokenizer={model.tokenizer}"]))
+        # The layers load the tokenizer at the model's revision, whatever --tokenizer-revision says.
+        where = (model.tokenizer, model.revision, "tokenizer.json")
+        internals.cache_hub_file(*where)
+        more.append(("tokenizer.json", _files_digest(*where)))
     more += [("vLLM's release", fact) for fact in VLLM.namespace_facts(version)]
     more += setting_facts(_logged(separating_settings(vllm_config)))
     if internals.draft_keeps_kv(vllm_config):
