@@ -169,11 +169,16 @@ def test_settings_that_change_the_kv_change_the_keys(tmp_path):
 def test_an_edit_of_the_processors_settings_changes_the_keys_of_images(tmp_path):
     with Engine(tmp_path, model=None) as python:
         found = []
-        for name in ("processor", "preprocessor", "video_preprocessor"):
+        for name in (
+            "processor_config",
+            "preprocessor_config",
+            "video_preprocessor_config",
+            "tekken",
+        ):
             for pixels in (1024, 4096):
-                (tmp_path / f"{name}_config.json").write_text(f'{{"max_pixels": {pixels}}}')
+                (tmp_path / f"{name}.json").write_text(f'{{"max_pixels": {pixels}}}')
                 found.append(python.check(function="keys_of_a_prompt", folder=str(tmp_path))[0])
-    assert [len(set(block)) for block in zip(*found, strict=True)] == [1, 6, 1]
+    assert [len(set(block)) for block in zip(*found, strict=True)] == [1, 8, 1]
 
 
 def test_the_processor_does_not_count_for_an_engine_that_accepts_only_text(tmp_path):

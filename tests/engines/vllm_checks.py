@@ -218,7 +218,12 @@ def keys_of_a_prompt(media=None, tower_lora=False, mask=None, folder="."):
 
     config = SimpleNamespace(
         model_config=SimpleNamespace(
-            model=folder, revision=None, multimodal_config=MultiModalConfig(**media or {})
+            model=folder,
+            revision=None,
+            tokenizer=folder,
+            tokenizer_revision=None,
+            tokenizer_mode="auto",
+            multimodal_config=MultiModalConfig(**media or {}),
         ),
         cache_config=SimpleNamespace(enable_prefix_caching=True),
         lora_config=SimpleNamespace(enable_tower_connector_lora=tower_lora),

@@ -14,6 +14,7 @@ import dataclasses
 import functools
 import gc
 import importlib
+import logging
 import os
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
@@ -330,9 +331,14 @@ def cache_hub_file(repository: str, revision: str | None, name: str) -> None:
     """Lets vLLM fetch a small file of a Hugging Face model, unless the cache knows about it."""
     if os.path.exists(repository) or environment("VLLM_USE_MODELSCOPE"):
         return
-    # The engine has loaded without this file, so no error of the hub may stop it.
-    with contextlib.suppress(Exception):
+    try:
         _name("vllm.transformers_utils.repo_utils", "get_hf_file_bytes")(name, repository, revision)
+    except Exception as error:  # The engine has loaded without this file, so it must not stop.
+        logging.getLogger("vllm.kvstore").warning(
+            "cannot fetch %s, so engines that have it may share less KV with this one: %s",
+            name,
+            error,
+        )
 
 
 def named_backends(vllm_config: Any) -> list[str] | None:

@@ -213,7 +213,10 @@ def _processor_digest(model: Any) -> str:
     """Hashes the files that say how media are resized and scaled. Returns "" if there are none."""
     # vLLM has fetched the other files by now, but may fetch this one only for the first video.
     internals.cache_hub_file(model.model, model.revision, "video_preprocessor_config.json")
-    return _files_digest(model.model, model.revision, "*processor_config.json")
+    digest = _files_digest(model.model, model.revision, "*processor_config.json")
+    if model.tokenizer_mode in ("auto", "mistral"):  # Mistral's tokenizer processes the media.
+        digest += _files_digest(model.tokenizer, model.tokenizer_revision, "tekken.json")
+    return digest
 
 
 def _files_digest(path: str, revision: str | None, pattern: str) -> str:
