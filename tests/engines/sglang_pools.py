@@ -49,7 +49,6 @@ from sglang.srt.runtime_context import get_context
 from sglang.srt.server_args import ServerArgs
 
 import kvstore
-from kvstore.facts import facts_text
 from kvstore.integrations.sglang import internals, settings, variables
 from kvstore.integrations.sglang.weights import identify
 
@@ -372,6 +371,8 @@ def check_an_edited_tokenizer_separates_only_a_model_that_builds_a_table_from_it
 
 
 def check_later_releases_ignore_unloaded_files_and_explain_names_them():
+    from kvstore.facts import facts_text  # Release 0.5, which also runs this file, lacks it.
+
     folder = Path(sys.argv[2], "trained")
     folder.mkdir()
     (folder / "config.json").write_text("{}")
