@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from kvstore.errors import InvalidArgument
 
-_SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
+WEIGHT_SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
 _PRIVATE: Final = "\0unknown weights "
 _SAMPLES: Final = 64  # Each weight file is sampled at 64 evenly spaced offsets for hashing.
 _SAMPLE_BYTES: Final = 32 << 10
@@ -129,15 +129,21 @@ def identity_of(
         digest.update(f"{len(text)}:{text}".encode())
         facts[name] = text
     for path in _weight_files(folder, load_format) if folder else ():
-        size = path.stat().st_size
-        sampled = bytearray(f"{path.name}:{size}".encode())
-        with path.open("rb") as file:
-            for sample in range(_SAMPLES):
-                file.seek(max(0, size - _SAMPLE_BYTES) * sample // (_SAMPLES - 1))
-                sampled += file.read(_SAMPLE_BYTES)
+        sampled = samples_of(path)
         digest.update(sampled)
         facts[f"the file {path.name}"] = hashlib.sha256(sampled).hexdigest()
     return Identity(digest.hexdigest()[:32], facts)
+
+
+def samples_of(path: Path) -> bytes:
+    """Returns a file's name, its size and 2 MiB that are spread across it."""
+    size = path.stat().st_size
+    sampled = bytearray(f"{path.name}:{size}".encode())
+    with path.open("rb") as file:
+        for sample in range(_SAMPLES):
+            file.seek(max(0, size - _SAMPLE_BYTES) * sample // (_SAMPLES - 1))
+            sampled += file.read(_SAMPLE_BYTES)
+    return bytes(sampled)
 
 
 def choice_facts(
@@ -175,7 +181,7 @@ def _listed_shards(folder: Path, stem: str = "model") -> set[Path]:
 
 
 def _weight_files(folder: Path, load_format: str | None) -> list[Path]:
-    files = sorted(path for path in folder.iterdir() if path.suffix in _SUFFIXES)
+    files = sorted(path for path in folder.iterdir() if path.suffix in WEIGHT_SUFFIXES)
     files += sorted(path for path in _listed_shards(folder) if path.parent != folder)
     if load_format is not None:
         files = [path for path in files if not _TRAINER_STATE_FILES.fullmatch(path.name)]
@@ -185,7 +191,7 @@ def _weight_files(folder: Path, load_format: str | None) -> list[Path]:
         files = [path for path in files if not _PICKLED_COPY.fullmatch(path.name)]
     if not files:
         raise InvalidArgument(
-            f"{folder} has no weight files ({', '.join(_SUFFIXES)}); name the weights yourself, by "
-            '"weights" in kv_connector_extra_config'
+            f"{folder} has no weight files ({', '.join(WEIGHT_SUFFIXES)}); name the weights "
+            'yourself, by "weights" in kv_connector_extra_config'
         )
     return files

@@ -166,36 +166,63 @@ def test_settings_that_change_the_kv_change_the_keys(tmp_path):
 # ---- images --------------------------------------------------------------------------------------
 
 
-def test_an_edit_of_the_processors_settings_changes_the_keys_of_images(tmp_path):
+def test_an_edit_of_what_a_processor_or_encoder_reads_changes_the_keys_of_images(tmp_path):
+    read = [
+        *("processor_config.json", "video_preprocessor_config.json", "tekken.json"),
+        *("image_processing_own.py", "am.mvn", "whisper/config.json", "whisper/model.safetensors"),
+    ]
+    unread = [
+        *("README.md", "server.log", ".gitattributes", "model.safetensors", "runs/events.1"),
+        *("checkpoint-1/trainer_state.json", "checkpoint-1/config.json"),
+    ]
     with Engine(tmp_path, model=None) as python:
         found = []
-        for name in (
-            "processor_config",
-            "preprocessor_config",
-            "video_preprocessor_config",
-            "tekken",
-        ):
-            for pixels in (1024, 4096):
-                (tmp_path / f"{name}.json").write_text(f'{{"max_pixels": {pixels}}}')
-                found.append(python.check(function="keys_of_a_prompt", folder=str(tmp_path))[0])
-    assert [len(set(block)) for block in zip(*found, strict=True)] == [1, 8, 1]
+        for name in (*read, *unread):
+            (path := tmp_path / "model" / name).parent.mkdir(exist_ok=True)
+            for text in ("first", "other"):
+                path.write_text(text)
+                keys = python.check(function="keys_of_a_prompt", folder=str(tmp_path / "model"))
+                found.append(keys[0])
+    assert [len(set(block)) for block in zip(*found, strict=True)] == [1, 2 * len(read), 1]
+
+
+def test_an_engine_that_cannot_see_its_processor_shares_no_images(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        keys = partial(python.check, function="keys_of_a_prompt", folder=str(tmp_path / "absent"))
+        assert [len(set(block)) for block in zip(keys()[0], keys()[0], strict=True)] == [1, 2, 1]
+        assert "shares no KV of media" in python.log()
 
 
 def test_the_processor_does_not_count_for_an_engine_that_accepts_only_text(tmp_path):
     with Engine(tmp_path, model=None) as python:
-        of = partial(python.check, function="media_settings_of", folder=python.make(model="llava"))
+        of = partial(
+            python.check, function="processor_digest_of", folder=python.make(model="llava")
+        )
         assert of(limit_mm_per_prompt={"video": 0}) == of() != ""
         if RELEASE >= 32:  # The tier needs this release.
             assert of(language_model_only=True) == of(limit_mm_per_prompt={"image": 0}) == ""
 
 
-def test_the_keys_of_images_do_not_depend_on_which_files_a_host_has_fetched(tmp_path):
-    files = ["preprocessor_config.json", "video_preprocessor_config.json"]
+def test_the_keys_of_images_follow_a_hubs_commit_and_not_what_a_host_has_fetched(tmp_path):
     with Engine(tmp_path, model=None) as python:
-        keys = partial(python.check, function="keys_with_a_hub_cache")
-        whole = keys(cache=str(tmp_path / "whole"), cached=files)
-        assert keys(cache=str(tmp_path / "part"), cached=files[:1]) == whole
-        assert keys(cache=str(tmp_path / "offline"), cached=files[:1], online=False) != whole
+
+        def keys(cache, commit="0" * 40, files=()):
+            where = {"cache": str(tmp_path / cache), "commit": commit}
+            if files:
+                fetched = {"repository": "owner/name", "files": dict.fromkeys(files, "{}")}
+                python.check(function="cache_from_hub", **where, **fetched)
+            return python.check(function="keys_with_a_hub_cache", **where)
+
+        files = ["preprocessor_config.json", "video_preprocessor_config.json", "tekken.json"]
+        whole, downloads = keys("whole", files=files)
+        assert keys("part", files=files[:1]) == keys("empty") == [whole, 0] == [whole, downloads]
+        assert keys("later", commit="1" * 40, files=files)[0] != whole
+        # An editor either writes through the snapshot's link, or replaces the link.
+        (linked,), (replaced,) = (tmp_path.glob(f"{x}/**/{files[0]}") for x in ("whole", "part"))
+        replaced.unlink()
+        for path in (linked, replaced):
+            path.write_text('{"max_pixels": 1024}')
+        assert whole not in (keys("whole")[0], keys("part")[0])
 
 
 @pytest.mark.parametrize("hashed", [True, False], ids=["hashed", "counted"])

@@ -1,5 +1,7 @@
 """Tests the store as a secondary tier of real vLLM's offloading, with numpy doing the copies."""
 
+import shutil
+
 import pytest
 from nodes import until
 from vllm_engine import (
@@ -14,6 +16,7 @@ from vllm_engine import (
     tier,
     usage,
 )
+from vllm_models import IMAGE
 
 pytestmark = [*NEEDS_VLLM, HAS_TIER, pytest.mark.long]
 MODELS = ["llama", "gemma3"]
@@ -73,6 +76,27 @@ def test_other_weights_tenants_and_layouts_miss(tmp_path, node):
         with Engine(tmp_path, **options) as engine:
             assert answer(engine, asked)["cached"] == [0]
     assert usage(node).commits == 4 * 9
+
+
+def test_an_edit_of_the_processor_costs_only_the_prompts_with_media(tmp_path, node):
+    (text,) = prompts(170)
+    asked = [*text[:70], IMAGE, *text[70:]]
+    with Engine(tmp_path, model=None) as python:
+        folder = shutil.copytree(python.make(model="llava"), tmp_path / "llava")
+    options = offloading(tier(node.address, fixed_weights=True))
+    options |= {"model": str(folder), "skip_tokenizer_init": False}
+    with Engine(tmp_path, **options) as first:
+        of_text, old = answer(first, text), answer(first, asked, image=1)
+    config = folder / "processor_config.json"
+    config.write_text(config.read_text().replace('"do_normalize": true', '"do_normalize": false'))
+    with Engine(tmp_path, **options) as second:
+        new = answer(second, asked, image=1)
+        assert logits_differ_by(old, new) > 0.01
+        reset(second)
+        assert_hit(second, text, 160, of_text)
+        warm = answer(second, asked, image=1)
+        assert warm["cached"] == [224]
+        assert_same(warm, new, 1e-3)
 
 
 @pytest.mark.parametrize("model", MODELS)

@@ -3,8 +3,10 @@
 `Engine.check` runs them in vLLM's Python.
 """
 
+import contextlib
 import copy
 import dataclasses
+import hashlib
 import importlib
 import os
 from pathlib import Path
@@ -202,14 +204,22 @@ def weights_differ(folder, version=None, **changes):
         return len({weights_of(config, "").fingerprint for config in configs}) == 2
 
 
-def media_settings_of(folder, **arguments):
-    """Returns what the tier's namespace says about the media of an engine with these arguments."""
-    from kvstore.integrations.vllm.identity.keys import media_settings
+def weights_in(folder, **arguments):
+    """Returns the weights' fingerprint of an engine with these arguments."""
+    from kvstore.integrations.vllm.identity.keys import weights_of
 
-    return media_settings(EngineArgs(model=folder, **arguments).create_engine_config())
+    config = EngineArgs(model=folder, skip_tokenizer_init=True, **arguments).create_engine_config()
+    return weights_of(config, "").fingerprint
 
 
-def keys_of_a_prompt(media=None, tower_lora=False, mask=None, folder="."):
+def processor_digest_of(folder, **arguments):
+    """Returns what the keys of media say about the processor of an engine with these arguments."""
+    from kvstore.integrations.vllm.identity.keys import processor_digest
+
+    return processor_digest(EngineArgs(model=folder, **arguments).create_engine_config())
+
+
+def keys_of_a_prompt(media=None, tower_lora=False, mask=None, folder=".", revision=None):
     """Returns the extra keys of a three-block prompt, and the first token that has no key.
 
     The prompt has a LoRA adapter, embeddings, and an image in its second block.
@@ -219,9 +229,10 @@ def keys_of_a_prompt(media=None, tower_lora=False, mask=None, folder="."):
     config = SimpleNamespace(
         model_config=SimpleNamespace(
             model=folder,
-            revision=None,
+            revision=revision,
+            skip_tokenizer_init=False,
             tokenizer=folder,
-            tokenizer_revision=None,
+            tokenizer_revision=revision,
             tokenizer_mode="auto",
             multimodal_config=MultiModalConfig(**media or {}),
         ),
@@ -241,25 +252,47 @@ def keys_of_a_prompt(media=None, tower_lora=False, mask=None, folder="."):
     return keys.extra(request, range(3), 4, b"digest"), keys.end(request)
 
 
-def keys_with_a_hub_cache(cache, cached, online=True):
-    """Returns `keys_of_a_prompt` for a hub's model, of which the cache has only these files."""
-    commit, repository = "0" * 40, Path(cache, "models--owner--name")
-    for folder in ("refs", f"snapshots/{commit}"):
-        (repository / folder).mkdir(parents=True)
-    (repository / "refs/main").write_text(commit)
+def cache_from_hub(cache, repository, commit, files):
+    """Puts files into a Hugging Face cache as a download would. Returns the snapshot's folder."""
+    root = Path(cache, f"models--{repository.replace('/', '--')}")
+    for folder in ("refs", "blobs", f"snapshots/{commit}"):
+        (root / folder).mkdir(parents=True, exist_ok=True)
+    (root / "refs/main").write_text(commit)
+    for name, text in files.items():
+        blob = hashlib.sha1(f"blob {len(text)}\0{text}".encode()).hexdigest()
+        (root / "blobs" / blob).write_text(text)
+        (root / "snapshots" / commit / name).symlink_to(f"../../blobs/{blob}")
+    return str(root / "snapshots" / commit)
 
-    def download(_, name, **__):
-        (path := repository / "snapshots" / commit / name).write_text("{}")
-        return path
 
-    for name in cached:
-        download("", name)
-    hub = mock.Mock(side_effect=download if online else ConnectionError)
+@contextlib.contextmanager
+def only_the_cache(cache):
+    """Makes `cache` the Hugging Face cache. Yields a mock that fails each download."""
     with (
         mock.patch.object(huggingface_hub.constants, "HF_HUB_CACHE", cache),
-        mock.patch.object(huggingface_hub.HfApi, "hf_hub_download", hub),
+        mock.patch.object(huggingface_hub.HfApi, "hf_hub_download", side_effect=OSError) as hub,
     ):
-        return keys_of_a_prompt(folder="owner/name")
+        yield hub
+
+
+def keys_with_a_hub_cache(cache, commit):
+    """Returns `keys_of_a_prompt` for a hub's model, and the number of attempted downloads."""
+    revision = huggingface_hub.ResolvedRevision(commit, repo_id="owner/name")
+    with only_the_cache(cache) as hub:
+        return keys_of_a_prompt(folder="owner/name", revision=revision), hub.call_count
+
+
+def weights_with_a_hubs_tokenizer(folder, cache):
+    """Returns the fingerprint of a model whose revision vLLM has resolved, and whose tokenizer is
+    in another repository.
+    """
+    from kvstore.integrations.vllm.identity.keys import weights_of
+
+    config = EngineArgs(model=folder, skip_tokenizer_init=True).create_engine_config()
+    config.model_config.revision = huggingface_hub.ResolvedRevision("f" * 40, repo_id="owner/name")
+    config.model_config.tokenizer = "owner/tokenizer"
+    with only_the_cache(cache):
+        return weights_of(config, "").fingerprint
 
 
 def order_in_runner_v2():

@@ -327,6 +327,11 @@ def accepts_media(model_config: Any) -> bool:
     return bool(getattr(model_config, "supports_multimodal_inputs", True))
 
 
+def resolved_commit(revision: str | None) -> str:
+    """Returns the commit to which vLLM has resolved a hub's revision, or "" if it has not."""
+    return str(getattr(revision, "resolved", ""))
+
+
 def cache_hub_file(repository: str, revision: str | None, name: str) -> None:
     """Lets vLLM fetch a small file of a Hugging Face model, unless the cache knows about it."""
     if os.path.exists(repository) or environment("VLLM_USE_MODELSCOPE"):

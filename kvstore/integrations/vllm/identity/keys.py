@@ -13,6 +13,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import VLLM
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.identity.loaders import why_unknown
+from kvstore.integrations.vllm.identity.processor import commit_digest, folder_digest
 from kvstore.integrations.vllm.identity.settings import separating_settings, separating_variables
 from kvstore.integrations.weights import (
     Identity,
@@ -203,20 +204,36 @@ def media_settings(vllm_config: Any) -> str:
     settings = {name: getattr(media, name) for name in _MEDIA_SETTINGS}
     if settings["video_pruning_rate"]:
         settings["video_pruning_method"] = media.video_pruning_method
-    if internals.accepts_media(vllm_config.model_config):
-        settings["processor"] = _processor_digest(vllm_config.model_config)
     given = {name: value for name, value in settings.items() if value}
     return json.dumps(given, sort_keys=True, default=str) if given else ""
 
 
-def _processor_digest(model: Any) -> str:
-    """Hashes the files that say how media are resized and scaled. Returns "" if there are none."""
-    # vLLM has fetched the other files by now, but may fetch this one only for the first video.
-    internals.cache_hub_file(model.model, model.revision, "video_preprocessor_config.json")
-    digest = _files_digest(model.model, model.revision, "*processor_config.json")
-    if model.tokenizer_mode in ("auto", "mistral"):  # Mistral's tokenizer processes the media.
-        digest += _files_digest(model.tokenizer, model.tokenizer_revision, "tekken.json")
-    return digest
+def processor_digest(vllm_config: Any) -> str:
+    """Hashes the files that say how media are processed. Returns "" if the engine takes no media.
+
+    The keys of media must include this digest, because vLLM hashes only the raw media.
+    """
+    model = vllm_config.model_config
+    if model.multimodal_config is None or not internals.accepts_media(model):
+        return ""
+    sources = {(model.model, model.revision)}
+    # Mistral's tokenizer processes the media.
+    if model.tokenizer_mode in ("auto", "mistral") and not model.skip_tokenizer_init:
+        sources.add((model.tokenizer, model.tokenizer_revision))
+    return "".join(sorted({_folder_digest(*source) for source in sources}))
+
+
+def _folder_digest(path: str, revision: str | None) -> str:
+    try:
+        # --download-dir applies only to the weights.
+        return folder_digest(_folder(path, revision, None))
+    except InvalidArgument:
+        if commit := internals.resolved_commit(revision):  # This host has fetched no file yet.
+            return commit_digest(commit)
+        _log.warning(
+            "%s is not on the scheduler's host, so this engine shares no KV of media", path
+        )
+        return fingerprint(None, private_name())
 
 
 def _files_digest(path: str, revision: str | None, pattern: str) -> str:
@@ -251,7 +268,7 @@ class RequestKeys:
         self._media_counted = media_are_counted(vllm_config)
         lora = vllm_config.lora_config
         self._lora_changes_media = bool(lora and lora.enable_tower_connector_lora)
-        self._media_settings = media_settings(vllm_config)
+        self._media_settings = media_settings(vllm_config) + processor_digest(vllm_config)
 
     def end(self, request: Any) -> int | None:
         """Returns the position of the first media item that is unsafe to cache, or None."""

@@ -28,6 +28,7 @@ from kvstore.integrations.connection import Warnings
 from kvstore.integrations.releases import VLLM_TIER
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.hooks import watch_engine, watch_offloading
+from kvstore.integrations.vllm.identity.keys import processor_digest
 from kvstore.integrations.vllm.identity.pages import why_hits_vary
 from kvstore.integrations.vllm.identity.trust import NO_PERMIT, Trust
 from kvstore.integrations.vllm.options import read_tier_options
@@ -71,6 +72,7 @@ class KvstoreTier(_Base):
             options.run, fixed=options.fixed_weights, on_new_weights=self._on_new_weights
         )
         self._unsafe = ""  # If hits could change this engine's answers, this field says why.
+        self._processor = b""  # If the engine takes media, this field identifies their processor.
         self._opened: Chunks | None = None
         self._tracked: dict[str, _Tracked] = {}
         self._ended: list[Ended] = []
@@ -96,6 +98,7 @@ class KvstoreTier(_Base):
             self._caches_are_empty()
             watch_engine(self.trust)
             self._unsafe = why_hits_vary(internals.named_backends(config))
+            self._processor = processor_digest(config).encode()
             capacities = self._capacities()
         store = self._options.connection.connect(spec)
         self._described = self._options.connection.describe(spec, facts)
@@ -149,12 +152,16 @@ class KvstoreTier(_Base):
     def _salt_of(self, request: Any) -> bytes:
         """Returns the salt for a request's keys.
 
-        vLLM's block hashes omit the weight version and the positions of prompt embeddings, so the
-        salt includes both.
+        vLLM's block hashes omit the weight version, the processor of media and the positions of
+        prompt embeddings, so the salt includes them.
         """
+        salt = self.trust.weights.salt
+        # A resumable request may get media with a later part of its input.
+        if self._processor and (request.mm_features or request.resumable):
+            salt += self._processor + b"media"
         if mask := request.prompt_is_token_ids:
-            return self.trust.weights.salt + hashlib.sha256(bytes(mask)).digest() + b"mask"
-        return self.trust.weights.salt
+            salt += hashlib.sha256(bytes(mask)).digest() + b"mask"
+        return salt
 
     def _on_new_weights(self) -> None:
         for tracked in self._tracked.values():
