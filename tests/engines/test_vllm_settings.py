@@ -103,10 +103,12 @@ def test_another_implementation_than_the_default_separates(tmp_path):
 
 def test_another_tokenizer_separates_only_a_model_that_builds_a_table_from_it(tmp_path):
     with Engine(tmp_path, model=None) as python:
-        llama, other = python.make(model="llama"), python.make(model="llama-tuned")
+        llama = python.make(model="llama")
         config = shutil.copytree(llama, tmp_path / "llama") / "config.json"
         engram = {"engram_layer_ids": [1], "engram_compressed_vocab_size": 9}
         config.write_text(json.dumps(json.loads(config.read_text()) | engram))
+        config.with_name("tokenizer.json").write_text("[]")
+        other = str(shutil.copytree(config.parent, tmp_path / "other"))
         differs = partial(python.check, function="weights_differ", tokenizer=other)
         assert [differs(folder=each) for each in (llama, str(config.parent))] == [False, True]
         copy = shutil.copytree(config.parent, tmp_path / "copy")
@@ -114,6 +116,23 @@ def test_another_tokenizer_separates_only_a_model_that_builds_a_table_from_it(tm
         assert not differs(model=str(copy))
         (copy / "tokenizer.json").write_text("{}")
         assert differs(model=str(copy))
+
+
+def test_the_table_of_a_tokenizer_from_another_repository_follows_that_repository(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        config = shutil.copytree(python.make(model="llama"), tmp_path / "llama") / "config.json"
+        engram = {"engram_compressed_vocab_size": 9}
+        config.write_text(json.dumps(json.loads(config.read_text()) | engram))
+        cache = {"cache": str(tmp_path / "cache")}
+        where = {"folder": str(config.parent), **cache}
+        weights = partial(python.check, function="weights_with_a_hubs_tokenizer", **where)
+        fetch = partial(python.check, function="cache_from_hub", repository="owner/tokenizer")
+        unseen, found = {weights(), weights()}, []
+        for number, text in enumerate(("first", "other", "first")):
+            fetch(commit=str(number) * 40, files={"tokenizer.json": text}, **cache)
+            found.append(weights())
+    assert found[0] == found[2] != found[1]
+    assert len(unseen) == 2
 
 
 def test_later_releases_ignore_unloaded_files_and_the_spelling_of_a_dtype(tmp_path):

@@ -332,6 +332,16 @@ def resolved_commit(revision: str | None) -> str:
     return str(getattr(revision, "resolved", ""))
 
 
+def engram_tokenizer(model_config: Any) -> tuple[str, str | None]:
+    """Returns the path and revision from which Engram layers load their tokenizer.
+
+    They ask for the model's revision, whatever --tokenizer-revision says.
+    """
+    path, revision = model_config.tokenizer, model_config.revision
+    # A resolved revision carries a commit of the model's repository, which `str` drops.
+    return path, str(revision) if revision and path != model_config.model else revision
+
+
 def cache_hub_file(repository: str, revision: str | None, name: str) -> None:
     """Lets vLLM fetch a small file of a Hugging Face model, unless the cache knows about it."""
     if os.path.exists(repository) or environment("VLLM_USE_MODELSCOPE"):

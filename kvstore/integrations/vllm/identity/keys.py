@@ -50,23 +50,22 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     loaders = [load]
     if internals.draft_keeps_kv(vllm_config):
         loaders.append(internals.draft_load_config(vllm_config))
-    if not named and (why := next(filter(None, map(why_unknown, loaders)), "")):
+    config, version = _config_text(model), internals.version()
+    besides = _files_besides_weights(model, json.loads(config))
+    doubts = [why_unknown(loader) for loader in loaders]
+    doubts += [f"the weights' {name} is not found" for name, digest in besides if not digest]
+    if not named and (why := next(filter(None, doubts), "")):
         _log.warning('%s. Until the option "weights" names them, this engine shares no KV', why)
         named = private_name()
-    config, version = _config_text(model), internals.version()
     load_format = None if VLLM.is_literal(version) else str(load.load_format)
     more = [("config", config), ("--quantization", str(model.quantization))]
     more.append(("--kv-cache-dtype", cache_dtype(vllm_config)))
     if "longrope" in config:  # LongRoPE's scaling factors depend on the maximum model length.
         more.append(("--max-model-len", str(model.max_model_len)))
     more += setting_facts(_overrides(model))
-    if reads_tokenizer(json.loads(config)):
-        if model.tokenizer != model.model:
-            more += setting_facts(_logged([f"--tokenizer={model.tokenizer}"]))
-        # The layers load the tokenizer at the model's revision, whatever --tokenizer-revision says.
-        where = (model.tokenizer, model.revision, "tokenizer.json")
-        internals.cache_hub_file(*where)
-        more.append(("tokenizer.json", _files_digest(*where)))
+    if reads_tokenizer(json.loads(config)) and model.tokenizer != model.model:
+        more += setting_facts(_logged([f"--tokenizer={model.tokenizer}"]))
+    more += besides
     more += [("vLLM's release", fact) for fact in VLLM.namespace_facts(version)]
     more += setting_facts(_logged(separating_settings(vllm_config)))
     if internals.draft_keeps_kv(vllm_config):
@@ -95,6 +94,19 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
         found = identity_of(folder, more, load_format)
     del found.facts["config"]
     return Identity(found.fingerprint, config_facts("config", json.loads(config)) | found.facts)
+
+
+def _files_besides_weights(model: Any, fields: dict[str, Any]) -> list[tuple[str, str]]:
+    """Returns the name and digest of other files that decide the KV of text.
+
+    The digest is "" if the scheduler's host lacks the files.
+    """
+    found = []
+    if reads_tokenizer(fields):
+        where = (*internals.engram_tokenizer(model), "tokenizer.json")
+        internals.cache_hub_file(*where)
+        found.append(("tokenizer.json", _files_digest(*where)))
+    return found
 
 
 def cache_dtype(vllm_config: Any) -> str:
