@@ -135,6 +135,37 @@ def test_the_table_of_a_tokenizer_from_another_repository_follows_that_repositor
     assert len(unseen) == 2
 
 
+@pytest.mark.parametrize("field", ["text_model_id", "audio_model_id"])
+def test_the_weights_of_a_checkpoint_that_the_configuration_names_count(tmp_path, field):
+    with Engine(tmp_path, model=None) as python:
+        config = shutil.copytree(python.make(model="llama"), tmp_path / "llama") / "config.json"
+        (part := tmp_path / "part").mkdir()
+        config.write_text(json.dumps(json.loads(config.read_text()) | {field: str(part)}))
+        weights, found = partial(python.check, function="weights_in", folder=str(config.parent)), []
+        assert weights() != weights()
+        assert weights(load_format="runai_streamer") == weights(load_format="runai_streamer")
+        for content in (b"base", b"tuned", b"base"):
+            (part / "model.safetensors").write_bytes(content)
+            found.append(weights())
+    assert found[0] == found[2] != found[1]
+
+
+def test_a_checkpoints_code_counts_only_if_vllm_runs_it(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        python.check(module="vllm_fakes", function="keep_remote_code_in", folder=str(tmp_path))
+        config = shutil.copytree(python.make(model="llama"), tmp_path / "llama") / "config.json"
+        own = {"auto_map": {"AutoModel": "own.Own"}}
+        config.write_text(json.dumps(json.loads(config.read_text()) | own))
+        weights = partial(python.check, function="weights_in", model_impl="transformers")
+        found = {False: set(), True: set()}
+        for body in ("pass", "edited = True", "pass"):
+            code = f"from transformers import LlamaModel\nclass Own(LlamaModel):\n    {body}\n"
+            config.with_name("own.py").write_text(code)
+            for trusted, seen in found.items():
+                seen.add(weights(folder=str(config.parent), trust_remote_code=trusted))
+    assert [len(seen) for seen in found.values()] == [1, 2]
+
+
 def test_later_releases_ignore_unloaded_files_and_the_spelling_of_a_dtype(tmp_path):
     with Engine(tmp_path, model=None) as python:
         folder = python.make(model="llama")

@@ -31,6 +31,13 @@ def leave_out_store_events():
     scheduler.HostEvents = lambda *_: None
 
 
+def keep_remote_code_in(folder):
+    """Makes transformers copy a checkpoint's code into this folder, and not into the user's."""
+    from transformers import dynamic_module_utils
+
+    dynamic_module_utils.HF_MODULES_CACHE = folder
+
+
 def make_room_for_lmcache():
     runpy.run_path(Path(__file__).parents[2] / "examples/lmcache/cpu/sitecustomize.py")
 

@@ -252,6 +252,18 @@ def moe_backend(vllm_config: Any) -> str:
     return str(vllm_config.kernel_config.moe_backend)
 
 
+def own_code(model_config: Any) -> str:
+    """Returns the folder or repository of the model's code, if vLLM runs a checkpoint's own.
+
+    vLLM builds such a model from the default branch, whatever --revision and --code-revision say.
+    """
+    config = model_config.hf_config
+    named = (getattr(config, "auto_map", None) or {}).get("AutoModel")
+    if not (named and model_config.trust_remote_code and model_config.using_transformers_backend()):
+        return ""
+    return str(named.rpartition("--")[0] or config.name_or_path or model_config.model)
+
+
 def other_implementation(model_config: Any) -> str:
     """Returns the name of the model implementation, or "" if it is vLLM's default choice."""
     architectures, usual = model_config.architectures, copy.copy(model_config)
@@ -320,6 +332,19 @@ def is_own_loader(load_format: str) -> bool:
 def draft_load_config(vllm_config: Any) -> Any:
     """Returns the `LoadConfig` of the draft model, which is the target's unless it has its own."""
     return vllm_config.speculative_config.draft_load_config or vllm_config.load_config
+
+
+def other_checkpoints(model_config: Any, load_format: str) -> list[tuple[str, str]]:
+    """Returns (field, path) for each checkpoint that the configuration names as a part.
+
+    Ultravox loads its language model and its audio encoder in this way, at their default revision.
+    """
+    package = "vllm.model_executor.model_loader"
+    loader = _name(package, "_LOAD_FORMAT_TO_MODEL_LOADER").get(load_format)
+    if loader is not _name(package, "DefaultModelLoader"):  # No other loader follows these fields.
+        return []
+    fields = ("text_model_id", "audio_model_id")
+    return [(name, path) for name in fields if (path := getattr(model_config.hf_config, name, ""))]
 
 
 def accepts_media(model_config: Any) -> bool:

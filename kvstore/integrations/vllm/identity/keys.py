@@ -52,8 +52,10 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
         loaders.append(internals.draft_load_config(vllm_config))
     config, version = _config_text(model), internals.version()
     besides = _files_besides_weights(model, json.loads(config))
+    if not named:
+        besides += _other_checkpoints(model, load)
     doubts = [why_unknown(loader) for loader in loaders]
-    doubts += [f"the weights' {name} is not found" for name, digest in besides if not digest]
+    doubts += [f"this host lacks the weights' {name}" for name, digest in besides if not digest]
     if not named and (why := next(filter(None, doubts), "")):
         _log.warning('%s. Until the option "weights" names them, this engine shares no KV', why)
         named = private_name()
@@ -106,6 +108,22 @@ def _files_besides_weights(model: Any, fields: dict[str, Any]) -> list[tuple[str
         where = (*internals.engram_tokenizer(model), "tokenizer.json")
         internals.cache_hub_file(*where)
         found.append(("tokenizer.json", _files_digest(*where)))
+    if code := internals.own_code(model):
+        found.append(("own code", _files_digest(code, None, "*.py")))
+    return found
+
+
+def _other_checkpoints(model: Any, load: Any) -> list[tuple[str, str]]:
+    """Returns the same as `_files_besides_weights`, for weights outside the model's folder."""
+    found = []
+    for field, path in internals.other_checkpoints(model, load.load_format):
+        try:
+            folder = _folder(path, None, load.download_dir)
+            choice = choice_facts(load.load_format, folder, prefers_mistral=True)
+            digest = identity_of(folder, choice, load.load_format).fingerprint
+        except InvalidArgument:
+            digest = ""
+        found.append((f"files from {field}", digest))
     return found
 
 
