@@ -370,6 +370,37 @@ def check_an_edited_tokenizer_separates_only_a_model_that_builds_a_table_from_it
         assert len(found) == namespaces
 
 
+def check_a_server_that_cannot_see_the_tokenizer_of_its_table_shares_only_named_weights():
+    folder = Path(sys.argv[2], "engram-unseen")
+    fields = {"architectures": ["LlamaForCausalLM"], "engram_compressed_vocab_size": 9}
+    transformers.LlamaConfig(**fields).save_pretrained(folder)
+    (folder / "model.safetensors").write_bytes(b"weights")
+    serving(model_path=str(folder))
+    assert identify("")[1].fingerprint != identify("")[1].fingerprint
+    assert identify("named")[1].fingerprint == identify("named")[1].fingerprint
+
+
+def check_a_checkpoints_code_counts_only_if_sglang_runs_it():
+    folder = Path(sys.argv[2], "own_code")
+    fields = {"architectures": ["LlamaForCausalLM"], "auto_map": {"AutoModel": "own.Own"}}
+    transformers.LlamaConfig(**fields).save_pretrained(folder)
+    found = {"auto": set(), "transformers": set()}
+    copies = str(folder.with_name("modules"))  # transformers imports a copy of the code.
+    # SGLang's Transformers backend does not import without a GPU's packages, so it has a stand-in.
+    classes = dict.fromkeys(("LlamaForCausalLM", "TransformersForCausalLM"), torch.nn.Module)
+    with (
+        mock.patch("transformers.dynamic_module_utils.HF_MODULES_CACHE", copies),
+        mock.patch.dict("sglang.srt.models.registry.ModelRegistry.models", classes),
+    ):
+        for body in ("pass", "edited = True", "pass"):
+            code = f"from transformers import LlamaModel\nclass Own(LlamaModel):\n    {body}\n"
+            (folder / "own.py").write_text(code)
+            for implementation, seen in found.items():
+                serving(model_path=str(folder), model_impl=implementation)
+                seen.add(identify("named")[1].fingerprint)
+    assert [len(seen) for seen in found.values()] == [1, 2]
+
+
 def check_later_releases_ignore_unloaded_files_and_explain_names_them():
     from kvstore.facts import facts_text  # Release 0.5, which also runs this file, lacks it.
 

@@ -102,6 +102,22 @@ def tokenizer_source() -> tuple[str, str | None]:
     return get_serving().tokenizer_path or get_model().model_path, get_model().revision
 
 
+def own_code() -> str:
+    """Returns the folder or repository of the model's code, if SGLang runs a checkpoint's own.
+
+    SGLang builds such a model from the default branch, with or without --trust-remote-code.
+    """
+    from sglang.srt.configs.model_config import ModelImpl
+    from sglang.srt.model_loader.utils import get_resolved_model_impl
+    from sglang.srt.runtime_context import process_model_config
+
+    config = process_model_config()
+    named = (getattr(config.hf_config, "auto_map", None) or {}).get("AutoModel")
+    if not named or get_resolved_model_impl(config) != ModelImpl.TRANSFORMERS:
+        return ""
+    return str(named.rpartition("--")[0] or config.model_path)
+
+
 def weight_version() -> str:
     """Returns SGLang's weight version, which a trainer may change while the server runs."""
     from sglang.srt.runtime_context import get_serving

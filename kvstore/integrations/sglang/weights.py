@@ -14,6 +14,7 @@ from kvstore.integrations.sglang.internals import (
     gpu,
     lora_facts,
     model_fields,
+    own_code,
     resolved_dtype,
     served_weights,
     sglang_version,
@@ -59,17 +60,19 @@ def identify(named: str) -> tuple[str, Identity]:
     if named and _updates_by_name.setdefault(named, updates()) != updates():
         raise InvalidArgument(f'the weights have been updated since they were named "{named}"')
     roles = ("the model", "the draft")
+    besides = _files_besides_weights(*weights.sources[0])
+    doubts = [f"this host lacks the weights' {name}" for name, digest in besides if not digest]
+    if flag := weights.unread_because:
+        doubts.append(f"with {flag}, the weights may not be those in the model's folder")
     if named:
         more += [('the option "weights"', named), ("--context-length", str(weights.context_length))]
         for role, (path, _) in zip(roles, weights.sources, strict=False):
             more.append((f"{role}'s name", model_name(path)))
     elif updates():
         raise InvalidArgument(f"the weights have been updated since the start; {_ADVICE}")
-    elif weights.unread_because:
+    elif doubts:
         _log.warning(
-            "with %s, the weights may not be those in the model's folder. Until the option "
-            '"weights" names them, this server shares no KV',
-            weights.unread_because,
+            '%s. Until the option "weights" names them, this server shares no KV', doubts[0]
         )
         more.append(('the option "weights"', private_name()))
     else:
@@ -81,7 +84,7 @@ def identify(named: str) -> tuple[str, Identity]:
             more.append((f"{role}'s context length", str(length)))
             details |= {f"{name} of {role}": text for name, text in files.facts.items()}
     more += [(f"--lora-paths ({number})", text) for number, text in enumerate(lora_facts())]
-    found = identity_of(None, more + of_server + _tokenizer_facts())
+    found = identity_of(None, more + of_server + besides)
     return model_name(weights.sources[0][0]), Identity(found.fingerprint, found.facts | details)
 
 
@@ -116,13 +119,30 @@ def _server_facts() -> list[tuple[str, str]]:
     return release + setting_facts(settings)
 
 
-def _tokenizer_facts() -> list[tuple[str, str]]:
+def _files_besides_weights(path: str, revision: str | None) -> list[tuple[str, str]]:
+    """Returns the name and digest of other files that decide the KV.
+
+    The digest is "" if this host lacks the files.
+    """
+    try:
+        config = (_folder(path, revision, None) / "config.json").read_text()
+    except (InvalidArgument, OSError):  # Such a server must name its weights.
+        config = ""
+    found = []
+    digest = _files_digest(*tokenizer_source(), "tokenizer.json")
+    if (digest or "engram" in config) and reads_tokenizer(model_fields()):
+        found.append(("tokenizer.json", digest))
+    if "auto_map" in config and (code := own_code()):
+        found.append(("own code", _files_digest(code, None, "*.py")))
+    return found
+
+
+def _files_digest(path: str, revision: str | None, pattern: str) -> str:
     try:
         # --download-dir applies only to the weights.
-        digest = files_digest(_folder(*tokenizer_source(), None), "tokenizer.json")
+        return files_digest(_folder(path, revision, None), pattern)
     except InvalidArgument:
-        return []
-    return [("tokenizer.json", digest)] if digest and reads_tokenizer(model_fields()) else []
+        return ""
 
 
 def _identify_files(folder: Path, weights: Weights) -> tuple[Identity, str]:
