@@ -85,8 +85,10 @@ class ConnectionPool {
   // A connection counts as in use while it is still being opened.
   void begin_use() { ++num_in_use_; }
   void end_use() { --num_in_use_; }
-  // Call this when the node has refused one more connection. For a while, calls then wait for those
-  // that the pool has. Returns false if it has none.
+  // Returns whether one more connection would be beyond the few that a session may always have.
+  bool has_enough() const { return num_in_use_ + idle_.size() >= kConnectionsKept; }
+  // Call this when the node or this process cannot afford one more connection. For a while, calls
+  // then wait for those that the pool has. Returns false if it has none.
   bool narrow() {
     narrowed_to_ = num_in_use_ + idle_.size();
     narrowed_until_ = monotonic_now() + kNarrowedFor;
@@ -94,7 +96,7 @@ class ConnectionPool {
   }
 
  private:
-  static constexpr size_t kConnectionsMax = 32;
+  static constexpr size_t kConnectionsMax = 32, kConnectionsKept = 4;
   static constexpr Nanos kNarrowedFor = 10'000 * kMillisecond;
   bool is_narrowed() const { return narrowed_to_ > 0 && monotonic_now() < narrowed_until_; }
   size_t limit() const { return is_narrowed() ? narrowed_to_ : kConnectionsMax; }

@@ -1,5 +1,8 @@
 #include "connection/node_session.h"
 
+#include <sys/eventfd.h>
+#include <sys/resource.h>
+
 #include <algorithm>
 
 #include "connection/exchange.h"
@@ -20,6 +23,15 @@ bool over(const Deadline& wait, std::unique_lock<std::mutex>& lock, Io* failed) 
 
 std::chrono::steady_clock::time_point slice_end(const Deadline& wait) {
   return to_time_point(std::min(wait.deadline, monotonic_now() + kIoSlice));
+}
+
+// Returns whether the process uses three quarters of the descriptors that it may open. The rest is
+// for the engine, and for the first connections to other nodes.
+bool descriptors_are_scarce() {
+  rlimit limit{};
+  if (getrlimit(RLIMIT_NOFILE, &limit) != 0) return false;
+  const Descriptor lowest_free(eventfd(0, EFD_CLOEXEC));
+  return !lowest_free || static_cast<rlim_t>(lowest_free.fd()) >= limit.rlim_cur / 4 * 3;
 }
 
 }  // namespace
@@ -461,6 +473,11 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
     }
     // over() has released the lock, so an idle connection may have become available.
     if (!may_take || pool_.num_idle() > num_idle) continue;
+    // The local node is exempt, because ranks wait for each other on its connections.
+    if (pool_.has_enough() && !shares_memory() && descriptors_are_scarce()) {
+      pool_.narrow();
+      continue;
+    }
     turn.leave();
     pool_.begin_use();
     lock.unlock();
@@ -471,7 +488,9 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
     if (connection) return watched(std::move(connection));
     pool_.end_use();
     changed_.notify_all();
-    if (failure.is_refusal(wire::Why::kTooMany) && pool_.narrow()) continue;
+    const bool is_too_many = failure.is_refusal(wire::Why::kTooMany) ||
+                             (failure.io == Io::kLost && descriptors_are_scarce());
+    if (is_too_many && pool_.narrow()) continue;
     // If the node no longer knows this session, open a new one and retry once.
     if (!failure.is_refusal(wire::Why::kSession) || std::exchange(tried_again, true)) return {};
     control_.reset();

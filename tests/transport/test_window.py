@@ -6,6 +6,7 @@ The client runs in a child process, to which a preloaded library shows that many
 import contextlib
 import json
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -38,7 +39,7 @@ def gpu_pages(folder):
     return DeviceArray.zeros(stand_in(Path(folder)), (BLOCKS, SPEC.block_bytes), "u1")
 
 
-# The child runs one of the next five functions.
+# The child runs one of the following functions.
 
 
 def save(store, _):
@@ -68,6 +69,22 @@ def save_and_load_in_turns(store, folder):
         resident_mib.append(int(Path("/proc/self/statm").read_text().split()[1]) >> 8)
     # A slice's buffer has 4 MiB, and up to 16 are in use. One save's buffers have 40 MiB.
     assert resident_mib[-1] - resident_mib[0] < 150, resident_mib
+
+
+def load_and_save_with_few_descriptors(store, folder, free):
+    assert all(store.exists(KEYS))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
+    taken = []
+    with contextlib.suppress(OSError):
+        while True:
+            taken.append(os.open(os.devnull, os.O_RDONLY))
+    for _ in range(free):
+        os.close(taken.pop())
+    load(store, folder)
+    store.remove(KEYS)
+    save(store, folder)
+    for _ in range(free - 4):  # The store has left these to the engine.
+        os.open(os.devnull, os.O_RDONLY)
 
 
 def interrupt_a_get(store, _, node_pid):
@@ -144,6 +161,13 @@ def test_a_refused_connection_only_narrows_the_window(tmp_path, on_large_host):
     with filled_node(tmp_path, connections_max=3) as node:
         on_large_host(node.address, load, connections=16)
         assert "connection refused" in node.log()
+
+
+@pytest.mark.parametrize("free", [0, 8])
+def test_a_lack_of_descriptors_only_narrows_the_window(tmp_path, on_large_host, free):
+    with filled_node(tmp_path) as node:
+        options = {"connections": 16, "match_timeout_s": 60}
+        on_large_host(node.address, load_and_save_with_few_descriptors, free, **options)
 
 
 def test_after_a_load_in_slices_a_full_node_evicts_the_prompt_from_its_end(tmp_path, on_large_host):
