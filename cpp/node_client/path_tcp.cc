@@ -544,6 +544,8 @@ class TcpPath final : public DataPath {
     } while (borrowed->io() == Io::kTimedOut && limits.idle_timeout != 0 && !limits.passed() &&
              session_.answers());
     Exchange& exchange = *borrowed;
+    // Their progress extends the wait for the reply too, so that the queue does not use it up.
+    exchange.wait = client_.reply_wait(limits);
     const Deadline copy_wait = client_.copy_wait(limits);
     message.confirms = range.stride == 0 && gains_from_zero_copy(blocks);
     do {

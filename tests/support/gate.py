@@ -3,6 +3,7 @@
 import contextlib
 import socket
 import threading
+import time
 from collections import Counter
 
 import raw
@@ -11,10 +12,12 @@ import raw
 class Gate(contextlib.ExitStack):
     """Forwards connections to a server, and counts their messages. A Get passes only once `width`
     of them are in flight, so a transfer ends only if it keeps as many connections busy to its end.
+    Each Get is then held for `delay_s`.
     """
 
-    def __init__(self, target, width=1):
+    def __init__(self, target, width=1, delay_s=0):
         super().__init__()
+        self._delay_s = delay_s
         self.requests, self.replies, self.connections = Counter(), Counter(), 0
         self._target, self._all_in_flight = target.split(":"), threading.Barrier(width)
         self._door = self.enter_context(socket.create_server(("127.0.0.1", 0)))
@@ -42,6 +45,7 @@ class Gate(contextlib.ExitStack):
         for kind, frame in _frames(near):
             if kind == raw.type_of("Get"):
                 self._all_in_flight.wait(60)
+                time.sleep(self._delay_s)
             self.requests[kind] += 1
             far.sendall(frame)
         far.shutdown(socket.SHUT_WR)

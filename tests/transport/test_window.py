@@ -60,6 +60,15 @@ def get_in_the_background(store, _):
     assert np.array_equal(pages.ravel(), contents())
 
 
+def get_two_slices_in_the_background(store, _):
+    pages = np.zeros((8, SPEC.block_bytes), np.uint8)
+    cache = store.register_paged([pages])
+    cache.load(KEYS[:8], range(8), tag="load")
+    cache.fence()
+    assert not cache.drain().failed_loads
+    assert np.array_equal(pages.ravel(), contents()[: pages.size])
+
+
 def save_and_load_in_turns(store, folder):
     cache, resident_mib = store.register_paged([gpu_pages(folder)]), []
     for _ in range(12):
@@ -163,6 +172,12 @@ def test_a_refused_connection_only_narrows_the_window(tmp_path, on_large_host):
         assert "connection refused" in node.log()
 
 
+def test_a_slice_that_has_waited_for_a_connection_gets_its_whole_timeout(tmp_path, on_large_host):
+    # Two slices share one connection. Each is answered within the timeout, but not both.
+    with filled_node(tmp_path, connections_max=2) as node, Gate(node.address, delay_s=4) as gate:
+        on_large_host(gate.address, get_two_slices_in_the_background, connections=2, timeout_s=7)
+
+
 @pytest.mark.parametrize("free", [0, 8])
 def test_a_lack_of_descriptors_only_narrows_the_window(tmp_path, on_large_host, free):
     with filled_node(tmp_path) as node:
@@ -201,5 +216,6 @@ def test_a_released_node_gets_four_connections(tmp_path, on_large_host):
 
 if __name__ == "__main__":
     name, address, options, *arguments = json.loads(sys.argv[1])
-    with kvstore.connect(address, SPEC, timeout_s=60, **{"transport": "tcp"} | options) as client:
+    options = {"transport": "tcp", "timeout_s": 60} | options
+    with kvstore.connect(address, SPEC, **options) as client:
         globals()[name](client, *arguments)
