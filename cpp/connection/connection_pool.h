@@ -65,18 +65,19 @@ class ConnectionPool {
     }
     // The caller will now open a connection. If the pool is at its limit, make room by closing an
     // idle connection on another network path.
-    if (!idle_.empty() && idle_.size() + num_in_use_ >= kConnectionsMax) {
-      // The ping tells the node that its last reply arrived. If we closed the connection without
-      // it, the node would release the leases granted in that reply.
-      idle_.front()->ping();
-      idle_.erase(idle_.begin());
-    }
+    if (!idle_.empty() && idle_.size() + num_in_use_ >= kConnectionsMax) close_oldest();
     return nullptr;
   }
   void add_idle(std::unique_ptr<Link> link) { idle_.push_back(std::move(link)); }
   size_t num_idle() const { return idle_.size(); }
   // Removes and returns the idle connections that use a failed network path.
   Links take_stranded() { return std::exchange(stranded_, {}); }
+  // Closes the connections that only a past transfer needed, so that other clients of the node, and
+  // other sessions of this process, can have them.
+  void close_unused(Nanos now) {
+    while (idle_.size() > kConnectionsKept && now - idle_.front()->last_activity_at() >= kUnusedFor)
+      close_oldest();
+  }
   void close_idle() {
     idle_.clear();
     stranded_.clear();
@@ -97,7 +98,13 @@ class ConnectionPool {
 
  private:
   static constexpr size_t kConnectionsMax = 32, kConnectionsKept = 4;
-  static constexpr Nanos kNarrowedFor = 10'000 * kMillisecond;
+  static constexpr Nanos kNarrowedFor = 10'000 * kMillisecond, kUnusedFor = 10'000 * kMillisecond;
+  void close_oldest() {
+    // The ping tells the node that its last reply arrived. If we closed the connection without it,
+    // the node would release the leases granted in that reply.
+    idle_.front()->ping();
+    idle_.erase(idle_.begin());
+  }
   bool is_narrowed() const { return narrowed_to_ > 0 && monotonic_now() < narrowed_until_; }
   size_t limit() const { return is_narrowed() ? narrowed_to_ : kConnectionsMax; }
 

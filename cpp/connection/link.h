@@ -67,6 +67,7 @@ class Link final : StallWatch {
   std::vector<Descriptor>& descriptors() { return descriptors_; }
   bool idle_and_alive() const { return kvstore::idle_and_alive(socket_.fd()); }
   const std::string& refusal() const { return refusal_; }
+  Nanos last_activity_at() const { return last_activity_at_; }
   // Returns the time of the connection's last activity, if a request timed out or was cancelled.
   // Otherwise the result is zero.
   Nanos silent_since() const { return unanswered_ ? last_activity_at_ : 0; }

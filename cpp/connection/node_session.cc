@@ -635,6 +635,7 @@ MaintenanceThread::State NodeSession::upkeep() {
   if (Io failed = Io::kDone; ensure_session(maintenance_wait(), &failed)) {
     path_upkeep_.leave_failed_paths();
     path_upkeep_.probe_rdma();
+    close_unused_connections();
     const bool released = send_pending_releases(default_wait());
     // Use a short timeout, so that a hung master does not delay the failover to another master.
     if (released)
@@ -642,6 +643,13 @@ MaintenanceThread::State NodeSession::upkeep() {
     if (released && populate() && !silent()) return MaintenanceThread::State::kIdle;
   }
   return silent() ? MaintenanceThread::State::kSilent : MaintenanceThread::State::kPending;
+}
+
+// A transfer opens only a few connections to a node before wire version 6, and the oldest nodes do
+// not know the ping that must precede a close.
+void NodeSession::close_unused_connections() {
+  const std::lock_guard lock(mutex_);
+  if (wire_version() >= 6) pool_.close_unused(monotonic_now());
 }
 
 // A dead node's memory is not freed until every client has unmapped it. Unmapping can take a

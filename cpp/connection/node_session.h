@@ -168,10 +168,11 @@ class NodeSession {
   Link::DialOptions data_connection() const;
   void retire_mapping();
   void note_timeout(Nanos since);
-  // The maintenance thread calls upkeep() periodically, and upkeep() calls the next four methods.
+  // The maintenance thread calls upkeep() periodically, and upkeep() calls the next five methods.
   MaintenanceThread::State upkeep();
   bool probe();
   void unmap_retired();
+  void close_unused_connections();
   bool send_pending_releases(const Deadline& wait) { return send_pending(true, wait) == Io::kDone; }
   bool populate();
   Io send_pending(bool with_leases, const Deadline& wait);

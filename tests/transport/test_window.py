@@ -19,7 +19,7 @@ import raw
 from builders import MIB, same_package
 from gate import Gate
 from gpu import DeviceArray, built_driver, stand_in
-from nodes import NodeProcess, until
+from nodes import NodeProcess, open_files, until
 from releases import LATEST, package_of
 from ways import missing_ucx
 
@@ -94,6 +94,17 @@ def load_and_save_with_few_descriptors(store, folder, free):
     save(store, folder)
     for _ in range(free - 4):  # The store has left these to the engine.
         os.open(os.devnull, os.O_RDONLY)
+
+
+def load_and_rest(store, folder):
+    def num_sockets():
+        return sum(target.startswith("socket:") for target in open_files("self").values())
+
+    before = num_sockets()
+    load(store, folder)
+    assert num_sockets() >= before + 15
+    until(lambda: num_sockets() <= before + 4)
+    load(store, folder)
 
 
 def interrupt_a_get(store, _, node_pid):
@@ -183,6 +194,11 @@ def test_a_lack_of_descriptors_only_narrows_the_window(tmp_path, on_large_host, 
     with filled_node(tmp_path) as node:
         options = {"connections": 16, "match_timeout_s": 60}
         on_large_host(node.address, load_and_save_with_few_descriptors, free, **options)
+
+
+def test_a_client_gives_back_the_connections_of_a_past_load(tmp_path, on_large_host):
+    with filled_node(tmp_path) as node, Gate(node.address, 16) as gate:
+        on_large_host(gate.address, load_and_rest, connections=16)
 
 
 def test_after_a_load_in_slices_a_full_node_evicts_the_prompt_from_its_end(tmp_path, on_large_host):
