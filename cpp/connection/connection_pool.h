@@ -65,18 +65,19 @@ class ConnectionPool {
     }
     // The caller will now open a connection. If the pool is at its limit, make room by closing an
     // idle connection on another network path.
-    if (!idle_.empty() && idle_.size() + num_in_use_ >= kConnectionsMax) {
-      // The ping tells the node that its last reply arrived. If we closed the connection without
-      // it, the node would release the leases granted in that reply.
-      idle_.front()->ping();
-      idle_.erase(idle_.begin());
-    }
+    if (!idle_.empty() && idle_.size() + num_in_use_ >= kConnectionsMax) close_oldest();
     return nullptr;
   }
   void add_idle(std::unique_ptr<Link> link) { idle_.push_back(std::move(link)); }
   size_t num_idle() const { return idle_.size(); }
   // Removes and returns the idle connections that use a failed network path.
   Links take_stranded() { return std::exchange(stranded_, {}); }
+  // Closes the connections that only a past transfer needed, so that other clients of the node, and
+  // other sessions of this process, can have them.
+  void close_unused(Nanos now) {
+    while (idle_.size() > kConnectionsKept && now - idle_.front()->last_activity_at() >= kUnusedFor)
+      close_oldest();
+  }
   void close_idle() {
     idle_.clear();
     stranded_.clear();
@@ -85,8 +86,10 @@ class ConnectionPool {
   // A connection counts as in use while it is still being opened.
   void begin_use() { ++num_in_use_; }
   void end_use() { --num_in_use_; }
-  // Call this when the node has refused one more connection. For a while, calls then wait for those
-  // that the pool has. Returns false if it has none.
+  // Returns whether one more connection would be beyond the few that a session may always have.
+  bool has_enough() const { return num_in_use_ + idle_.size() >= kConnectionsKept; }
+  // Call this when the node or this process cannot afford one more connection. For a while, calls
+  // then wait for those that the pool has. Returns false if it has none.
   bool narrow() {
     narrowed_to_ = num_in_use_ + idle_.size();
     narrowed_until_ = monotonic_now() + kNarrowedFor;
@@ -94,8 +97,14 @@ class ConnectionPool {
   }
 
  private:
-  static constexpr size_t kConnectionsMax = 32;
-  static constexpr Nanos kNarrowedFor = 10'000 * kMillisecond;
+  static constexpr size_t kConnectionsMax = 32, kConnectionsKept = 4;
+  static constexpr Nanos kNarrowedFor = 10'000 * kMillisecond, kUnusedFor = 10'000 * kMillisecond;
+  void close_oldest() {
+    // The ping tells the node that its last reply arrived. If we closed the connection without it,
+    // the node would release the leases granted in that reply.
+    idle_.front()->ping();
+    idle_.erase(idle_.begin());
+  }
   bool is_narrowed() const { return narrowed_to_ > 0 && monotonic_now() < narrowed_until_; }
   size_t limit() const { return is_narrowed() ? narrowed_to_ : kConnectionsMax; }
 

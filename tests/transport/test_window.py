@@ -6,6 +6,7 @@ The client runs in a child process, to which a preloaded library shows that many
 import contextlib
 import json
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -18,7 +19,7 @@ import raw
 from builders import MIB, same_package
 from gate import Gate
 from gpu import DeviceArray, built_driver, stand_in
-from nodes import NodeProcess, until
+from nodes import NodeProcess, open_files, until
 from releases import LATEST, package_of
 from ways import missing_ucx
 
@@ -38,7 +39,7 @@ def gpu_pages(folder):
     return DeviceArray.zeros(stand_in(Path(folder)), (BLOCKS, SPEC.block_bytes), "u1")
 
 
-# The child runs one of the next five functions.
+# The child runs one of the following functions.
 
 
 def save(store, _):
@@ -59,6 +60,15 @@ def get_in_the_background(store, _):
     assert np.array_equal(pages.ravel(), contents())
 
 
+def get_two_slices_in_the_background(store, _):
+    pages = np.zeros((8, SPEC.block_bytes), np.uint8)
+    cache = store.register_paged([pages])
+    cache.load(KEYS[:8], range(8), tag="load")
+    cache.fence()
+    assert not cache.drain().failed_loads
+    assert np.array_equal(pages.ravel(), contents()[: pages.size])
+
+
 def save_and_load_in_turns(store, folder):
     cache, resident_mib = store.register_paged([gpu_pages(folder)]), []
     for _ in range(12):
@@ -68,6 +78,33 @@ def save_and_load_in_turns(store, folder):
         resident_mib.append(int(Path("/proc/self/statm").read_text().split()[1]) >> 8)
     # A slice's buffer has 4 MiB, and up to 16 are in use. One save's buffers have 40 MiB.
     assert resident_mib[-1] - resident_mib[0] < 150, resident_mib
+
+
+def load_and_save_with_few_descriptors(store, folder, free):
+    assert all(store.exists(KEYS))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
+    taken = []
+    with contextlib.suppress(OSError):
+        while True:
+            taken.append(os.open(os.devnull, os.O_RDONLY))
+    for _ in range(free):
+        os.close(taken.pop())
+    load(store, folder)
+    store.remove(KEYS)
+    save(store, folder)
+    for _ in range(free - 4):  # The store has left these to the engine.
+        os.open(os.devnull, os.O_RDONLY)
+
+
+def load_and_rest(store, folder):
+    def num_sockets():
+        return sum(target.startswith("socket:") for target in open_files("self").values())
+
+    before = num_sockets()
+    load(store, folder)
+    assert num_sockets() >= before + 15
+    until(lambda: num_sockets() <= before + 4)
+    load(store, folder)
 
 
 def interrupt_a_get(store, _, node_pid):
@@ -146,6 +183,24 @@ def test_a_refused_connection_only_narrows_the_window(tmp_path, on_large_host):
         assert "connection refused" in node.log()
 
 
+def test_a_slice_that_has_waited_for_a_connection_gets_its_whole_timeout(tmp_path, on_large_host):
+    # Two slices share one connection. Each is answered within the timeout, but not both.
+    with filled_node(tmp_path, connections_max=2) as node, Gate(node.address, delay_s=4) as gate:
+        on_large_host(gate.address, get_two_slices_in_the_background, connections=2, timeout_s=7)
+
+
+@pytest.mark.parametrize("free", [0, 8])
+def test_a_lack_of_descriptors_only_narrows_the_window(tmp_path, on_large_host, free):
+    with filled_node(tmp_path) as node:
+        options = {"connections": 16, "match_timeout_s": 60}
+        on_large_host(node.address, load_and_save_with_few_descriptors, free, **options)
+
+
+def test_a_client_gives_back_the_connections_of_a_past_load(tmp_path, on_large_host):
+    with filled_node(tmp_path) as node, Gate(node.address, 16) as gate:
+        on_large_host(gate.address, load_and_rest, connections=16)
+
+
 def test_after_a_load_in_slices_a_full_node_evicts_the_prompt_from_its_end(tmp_path, on_large_host):
     with filled_node(tmp_path) as node, kvstore.connect(node.address, SPEC) as store:
         on_large_host(node.address, load, connections=16)
@@ -177,5 +232,6 @@ def test_a_released_node_gets_four_connections(tmp_path, on_large_host):
 
 if __name__ == "__main__":
     name, address, options, *arguments = json.loads(sys.argv[1])
-    with kvstore.connect(address, SPEC, timeout_s=60, **{"transport": "tcp"} | options) as client:
+    options = {"transport": "tcp", "timeout_s": 60} | options
+    with kvstore.connect(address, SPEC, **options) as client:
         globals()[name](client, *arguments)
