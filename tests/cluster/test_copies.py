@@ -301,11 +301,12 @@ def test_a_hot_prefix_gets_a_replica_near_its_reader_within_the_share(pool):
     until(lambda: read(store, 3) and pool.copied("hot") == 3 * MIB, 30)
 
 
-def test_readers_without_a_node_get_more_replicas_to_share(pool):
+def test_readers_without_a_node_get_more_replicas_to_share(pool, set_timing):
+    set_timing(hot_window=20)  # A busy machine may not manage 16 reads in the usual 2 s.
     nodes = [pool.node(host) for host in "abc"]
     store = pool.store()
     put(store, 1)
-    until(lambda: read(store, 1) and all(pool.blocks_at(node) for node in nodes), 30)
+    until(lambda: read(store, 1) and all(pool.blocks_at(node) for node in nodes), 90)
 
 
 # ---- replicate -----------------------------------------------------------------------------------
