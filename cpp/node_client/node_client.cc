@@ -525,8 +525,7 @@ Slicing DataPath::slices(const Memories& blocks, bool staged, const CallLimits& 
 GetOutcome DataPath::get(std::span<const BlockKey> keys, const Memories& blocks, ByteRange range,
                          const CallLimits& limits) {
   Io io = Io::kDone;
-  const auto leases =
-      client_.lease(keys, 0, false, client_.reply_wait(limits), &io, false, limits.ssd_bytes_max);
+  const auto leases = client_.lease_for_load(keys, limits, &io);
   if (leases->items.size() != keys.size())
     return GetOutcome::all(keys.size(), io == Io::kDone ? Status::kUnavailable : status_of(io));
   const auto read_some = [&](size_t first, const Memories& into, ByteRange some) {
@@ -587,6 +586,16 @@ std::shared_ptr<RemoteLeases> NodeClient::lease(std::span<const BlockKey> keys, 
     answer = {};
   session_->saw_version(answer.namespace_version, incarnation);
   return leases_of(std::move(answer), incarnation);
+}
+
+std::shared_ptr<RemoteLeases> NodeClient::lease_for_load(std::span<const BlockKey> keys,
+                                                         const CallLimits& limits, Io* failed,
+                                                         bool counts) {
+  std::shared_ptr<RemoteLeases> leases;
+  do {
+    leases = lease(keys, 0, false, reply_wait(limits), failed, false, limits.ssd_bytes_max, counts);
+  } while (waits_again(*failed, limits));
+  return leases;
 }
 
 std::shared_ptr<LeaseBatch> NodeClient::lookup(std::span<const BlockKey> keys, size_t skip,

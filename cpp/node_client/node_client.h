@@ -215,6 +215,15 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
                        Status otherwise);
   // Builds a put's outcome from the node's reply to the commit of blocks [0, end).
   PutOutcome finish_put(RemoteGrants& grants, size_t end, Io io, wire::PutDone done);
+  // Returns whether a load's request that has ended with `io` only waited for a connection, while
+  // other slices made progress. The request then waits again.
+  bool waits_again(Io io, const CallLimits& limits) const {
+    return io == Io::kTimedOut && limits.idle_timeout != 0 && !limits.passed() &&
+           session_->answers();
+  }
+  std::shared_ptr<RemoteLeases> lease_for_load(std::span<const BlockKey> keys,
+                                               const CallLimits& limits, Io* failed,
+                                               bool counts = true);
   // The node copies a block to a host that reads it often. It counts this read if `counts` is set.
   std::shared_ptr<RemoteLeases> lease(std::span<const BlockKey> keys, size_t skip, bool run,
                                       const Deadline& wait, Io* failed, bool view = false,

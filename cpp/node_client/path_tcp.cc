@@ -537,14 +537,12 @@ class TcpPath final : public DataPath {
                    Message message) {
     GetOutcome outcome;
     if (blocks.empty()) return outcome;
-    // If other slices keep all connections busy, their progress extends this slice's wait for one.
     std::optional<Exchange> borrowed;
     do {
       borrowed.emplace(session_, client_.reply_wait(limits), true, limits.path);
-    } while (borrowed->io() == Io::kTimedOut && limits.idle_timeout != 0 && !limits.passed() &&
-             session_.answers());
+    } while (client_.waits_again(borrowed->io(), limits));
     Exchange& exchange = *borrowed;
-    // Their progress extends the wait for the reply too, so that the queue does not use it up.
+    // The wait for the reply begins only now, so that the queue does not use it up.
     exchange.wait = client_.reply_wait(limits);
     const Deadline copy_wait = client_.copy_wait(limits);
     message.confirms = range.stride == 0 && gains_from_zero_copy(blocks);

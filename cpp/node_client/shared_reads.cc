@@ -174,8 +174,7 @@ GetOutcome get_shared(NodeClient& far, NodeClient& near, KeySpan keys, const Mem
                       const std::function<GetOutcome(KeySpan, const Memories&)>& get_alone) {
   if (!near.session().answers()) return get_alone(keys, blocks);
   Io io = Io::kDone;
-  const auto leases = far.lease(keys, 0, false, far.reply_wait(limits), &io, false,
-                                limits.ssd_bytes_max, limits.sharing.reader == 0);
+  const auto leases = far.lease_for_load(keys, limits, &io, limits.sharing.reader == 0);
   if (leases->items.size() != keys.size())
     return GetOutcome::all(keys.size(), io == Io::kDone ? Status::kUnavailable : status_of(io));
   GetOutcome outcome = GetOutcome::all(keys.size(), Status::kMiss);

@@ -12,7 +12,7 @@ import raw
 class Gate(contextlib.ExitStack):
     """Forwards connections to a server, and counts their messages. A Get passes only once `width`
     of them are in flight, so a transfer ends only if it keeps as many connections busy to its end.
-    Each Get is then held for `delay_s`.
+    Each Get or Read is held for `delay_s`.
     """
 
     def __init__(self, target, width=1, delay_s=0):
@@ -45,6 +45,7 @@ class Gate(contextlib.ExitStack):
         for kind, frame in _frames(near):
             if kind == raw.type_of("Get"):
                 self._all_in_flight.wait(60)
+            if kind in (raw.type_of("Get"), raw.type_of("Read")):
                 time.sleep(self._delay_s)
             self.requests[kind] += 1
             far.sendall(frame)

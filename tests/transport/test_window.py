@@ -24,6 +24,8 @@ from releases import LATEST, package_of
 from ways import missing_ucx
 
 import kvstore
+from kvstore.arguments import buffers_of
+from kvstore.transfer import Transfer
 
 pytestmark = [pytest.mark.slow, pytest.mark.sample(one_in=1)]
 SPEC = kvstore.BlockSpec("window", block_bytes=640 << 10)
@@ -67,6 +69,19 @@ def get_two_slices_in_the_background(store, _):
     cache.fence()
     assert not cache.drain().failed_loads
     assert np.array_equal(pages.ravel(), contents()[: pages.size])
+
+
+def get_half_of_each_block_in_the_background(store, _):
+    half = SPEC.block_bytes // 2
+    out = np.zeros((BLOCKS, half), np.uint8)
+    buffers = buffers_of(kvstore.BlockSpec("raw", block_bytes=None), out, BLOCKS, writable=True)
+    transfer = Transfer(
+        store._transfers, buffers, lambda done: kvstore.GetResult(*done.get_result(buffers))
+    )
+    how = {"strided": (0, half, SPEC.block_bytes), "idle_timeout": True}
+    store._native.get_async(store._resolve(KEYS)[0], buffers, 7 * 10**9, transfer, **how)
+    assert transfer.wait(90).ok
+    assert np.array_equal(out, contents().reshape(BLOCKS, -1)[:, :half])
 
 
 def save_and_load_in_turns(store, folder):
@@ -187,6 +202,13 @@ def test_a_slice_that_has_waited_for_a_connection_gets_its_whole_timeout(tmp_pat
     # Two slices share one connection. Each is answered within the timeout, but not both.
     with filled_node(tmp_path, connections_max=2) as node, Gate(node.address, delay_s=4) as gate:
         on_large_host(gate.address, get_two_slices_in_the_background, connections=2, timeout_s=7)
+
+
+def test_a_strided_slice_waits_for_its_lease_while_others_make_progress(tmp_path, on_large_host):
+    # All lanes share one connection, so a lookup waits for longer than the timeout behind reads.
+    with filled_node(tmp_path, connections_max=2) as node, Gate(node.address, delay_s=1) as gate:
+        on_large_host(gate.address, get_half_of_each_block_in_the_background, connections=16)
+        print(gate.requests, raw.type_of("Read"), raw.type_of("Lookup"))
 
 
 @pytest.mark.parametrize("free", [0, 8])
