@@ -406,3 +406,10 @@ def test_a_truncated_journal_is_recognised_in_each_format_of_lmdb(tmp_path, monk
     os.truncate(tmp_path / "journal/data.mdb", 8192)
     with pytest.raises(DiskUnavailable, match="its end is missing"):
         opened(ssd=tmp_path)
+
+
+def test_a_stop_warns_of_pins_that_its_journal_cannot_record(disk, caplog):
+    with opened(ssd=disk) as store:
+        assert store.pin(names(3), keep=True) == 3
+        (disk / "journal").rename(disk / "away")
+    assert "3 pinned blocks are lost" in caplog.text
