@@ -141,8 +141,10 @@ class Tenants:
         untold = [
             node.address
             for node in members(self._master)
+            # A node that has never reported to this master may hold any namespace.
+            if (node.number in holders or node.state["eviction_age_s"] is None)
             # Wire version 5 brought timed pins, and version 6 the order to end them.
-            if node.number in holders and (node.suspect or node.state["wire"] == 5)
+            and (node.suspect or node.state["wire"] == 5)
         ]
         return {"before": before, "left": left, "untold": untold}
 

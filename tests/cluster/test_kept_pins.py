@@ -63,6 +63,23 @@ def test_a_drain_hands_the_pin_to_a_node_that_has_the_block(cluster):
     assert cluster.store().unpin(keys_of(direct, 1)) == CHAIN_BLOCKS
 
 
+def test_ending_timed_pins_names_a_node_that_the_master_has_not_heard(cluster):
+    frozen, running = cluster.node("a"), cluster.node("b")
+    for node in (frozen, running):
+        store = cluster.store(node.address)
+        put(store, 1)
+        assert store.pin(keys_of(store, 1), ttl_s=3600) == CHAIN_BLOCKS
+    catch_up(cluster)
+    with frozen.paused():
+        cluster.restart_masters()
+        until(lambda: call(cluster.address, SECRET, {"do": "list"}, TIMEOUT_S)["namespaces"])
+        until(lambda: call(cluster.address, SECRET, {"do": "health"}, TIMEOUT_S)["settled"])
+        done = cluster.run("namespaces", "unpin", "--tenant", "alice", "--connect", cluster.address)
+    assert done.returncode == 2
+    assert frozen.address in done.stderr
+    assert pinned_at(cluster, running) == 0
+
+
 @pytest.mark.parametrize("through_master", [False, True])
 @pytest.mark.parametrize("ttl_s", [None, 3600])
 def test_an_unpin_at_a_frozen_node_counts_and_ends_one_pin_later(cluster, through_master, ttl_s):
