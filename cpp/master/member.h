@@ -91,6 +91,7 @@ struct MemberCopies {
     Nanos began = 0;
     // This field holds the totals that the scan has counted so far.
     wire::DryRun count{};
+    bool has_pin_only_here = false;  // A block with a persistent pin has no other replica.
   } scan;
   Nanos scan_due = kNever;
   // If true, the next scan of this node repairs its under-replicated blocks. If false, the scan

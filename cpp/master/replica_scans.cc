@@ -102,8 +102,12 @@ void CopyScheduler::take_candidates(Member& member, const wire::CopyDelta& delta
     }
     ++(others == 0 ? count.only_here : count.under_replicated_blocks);
     count.only_here_bytes += others == 0 ? candidate.bytes : 0;
-    count.young +=
-        is_new && candidate.age < oldest && (others == 0 || pass == Pass::kDrainCount) ? 1 : 0;
+    // A drain may give up old blocks, but never the last replica of a pinned one.
+    const bool must_move = candidate.kept && others == 0;
+    const bool is_young =
+        is_new && candidate.age < oldest && (others == 0 || pass == Pass::kDrainCount);
+    copies.scan.has_pin_only_here |= must_move;
+    count.young += must_move || is_young ? 1 : 0;
   }
 }
 
@@ -132,7 +136,8 @@ void CopyScheduler::end_drain_count(Member& member, Nanos now) {
   // Do not finish the drain while another scan is due. A node may have failed during this scan,
   // which would make the replica counts wrong.
   if (copies.scan_due <= now) return;
-  const bool failed = std::exchange(drain.failed, false) && drain.progress.left > 0;
+  const bool failed = (std::exchange(drain.failed, false) && drain.progress.left > 0) ||
+                      copies.scan.has_pin_only_here;
   drain.progress.stage = failed ? wire::DrainStage::kFailed : wire::DrainStage::kDone;
   drain.rounds = 0;
   if (!failed) return;

@@ -63,6 +63,26 @@ def test_a_drain_hands_the_pin_to_a_node_that_has_the_block(cluster):
     assert cluster.store().unpin(keys_of(direct, 1)) == CHAIN_BLOCKS
 
 
+def test_a_drain_fails_while_a_pinned_block_has_no_room_elsewhere(cluster):
+    leaving, staying = cluster.node("a"), cluster.node("b")
+    stores = [cluster.store(node.address) for node in (leaving, staying)]
+    for chain in range(20):  # The pins take 10 MiB of each node's 16.
+        store = stores[chain % 2]
+        put(store, chain)
+        assert store.pin(keys_of(store, chain), keep=True) == CHAIN_BLOCKS
+    catch_up(cluster)
+    done = cluster.run("drain", leaving.address)
+    assert done.returncode == 2
+    assert "no room for its pinned blocks" in done.stderr
+    assert cluster.run("drain", leaving.address, "--dry-run").returncode == 1
+
+    cluster.node("c")
+    assert cluster.run("drain", leaving.address).returncode == 0
+    leaving.kill()
+    store = cluster.store()
+    until(lambda: all(read(store, chain) == CHAIN_BLOCKS for chain in range(20)))
+
+
 def test_ending_timed_pins_names_a_node_that_the_master_has_not_heard(cluster):
     frozen, running = cluster.node("a"), cluster.node("b")
     for node in (frozen, running):
