@@ -121,7 +121,7 @@ def test_the_index_is_what_the_nodes_hold_whoever_dies(
 
 @pytest.mark.long
 def test_a_master_knows_a_million_blocks_again_in_seconds(tmp_path: Path, master: Master) -> None:
-    """Run with `-s` to print the measurements that docs/benchmarks.md quotes."""
+    """Run with `-s` to print the measurements."""
     spec, blocks, batch = kvstore.BlockSpec("any", block_bytes=64), 1_000_000, 50_000
     node = joined(tmp_path, master, dram=512 << 20)
 

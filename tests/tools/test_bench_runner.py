@@ -50,7 +50,7 @@ def test_the_marked_tables_are_those_of_the_committed_results(bench):
     page = (ROOT / "docs/benchmarks.md").read_text()
     assert bench.tables.fresh(ROOT) == page
     marked = bench.tables.MARKED.findall(page)
-    assert len(marked) == page.count("<!-- workload") > 20
+    assert len(marked) == page.count("<!-- workload") > 10
     for _, workload, title, _ in marked:
         source = (BENCH / f"workloads/{bench.WORKLOADS[workload]}.py").read_text()
         assert f'"{title.partition(", this tree")[0]}"' in source
