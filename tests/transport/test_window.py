@@ -79,7 +79,7 @@ def get_half_of_each_block_in_the_background(store, _):
         store._transfers, buffers, lambda done: kvstore.GetResult(*done.get_result(buffers))
     )
     how = {"strided": (0, half, SPEC.block_bytes), "idle_timeout": True}
-    store._native.get_async(store._resolve(KEYS)[0], buffers, 7 * 10**9, transfer, **how)
+    store._native.get_async(store._resolve(KEYS)[0], buffers, 5 * 10**9, transfer, **how)
     assert transfer.wait(90).ok
     assert np.array_equal(out, contents().reshape(BLOCKS, -1)[:, :half])
 
@@ -205,10 +205,10 @@ def test_a_slice_that_has_waited_for_a_connection_gets_its_whole_timeout(tmp_pat
 
 
 def test_a_strided_slice_waits_for_its_lease_while_others_make_progress(tmp_path, on_large_host):
-    # All lanes share one connection, so a lookup waits for longer than the timeout behind reads.
+    # Eight lanes share one connection, so each later lookup waits for 7 s behind the others' reads.
     with filled_node(tmp_path, connections_max=2) as node, Gate(node.address, delay_s=1) as gate:
-        on_large_host(gate.address, get_half_of_each_block_in_the_background, connections=16)
-        print(gate.requests, raw.type_of("Read"), raw.type_of("Lookup"))
+        on_large_host(gate.address, get_half_of_each_block_in_the_background, connections=8)
+        assert gate.requests[raw.type_of("Lookup")] > 8
 
 
 @pytest.mark.parametrize("free", [0, 8])
