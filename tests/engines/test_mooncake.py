@@ -188,6 +188,32 @@ def test_a_pool_of_hard_pins_is_full(tmp_path, monkeypatch):
         assert store.put("too large", bytes(16 * MIB)) == -600
 
 
+def test_a_removal_before_a_hard_pin_costs_no_other_object_of_the_batch(node, monkeypatch):
+    pin, config = kvstore.Store.pin, ReplicateConfig(with_hard_pin=True)
+    with client(node.address) as store, client(node.address) as other:
+
+        def pin_after_a_removal(*arguments, **named):
+            monkeypatch.setattr(kvstore.Store, "pin", pin)
+            assert other.remove("b") == 0
+            return pin(*arguments, **named)
+
+        monkeypatch.setattr(kvstore.Store, "pin", pin_after_a_removal)
+        assert store.put_batch(list("abc"), [b"1", b"2", b"3"], config) == -200
+        assert store.get_batch(list("abc")) == [b"1", b"", b"3"]
+        assert store._objects.store.usage().pinned_blocks == 2
+
+
+def test_an_upsert_beyond_the_pin_quota_costs_only_the_objects_that_do_not_fit(tmp_path):
+    keys, values = list("abcd"), [b"1" * MIB] * 3 + [b"2" * 2 * MIB]
+    options = {"dram": 16 * MIB, "pin_fraction": 0.25}
+    with NodeProcess(tmp_path, **options) as node, client(node.address) as store:
+        assert store.put_batch(keys, [bytes(MIB)] * 4, ReplicateConfig(with_hard_pin=True)) == 0
+        assert store.upsert_batch(keys, values) == -200
+        assert store.batch_is_exist(keys) == [1, 1, 1, 0]
+        assert store.get_batch(keys[:3]) == values[:3]
+        assert store._objects.store.usage().pinned_blocks == 3
+
+
 def test_a_batch_is_one_call_of_the_store(node, monkeypatch):
     calls = []
     for name in ("put", "get"):

@@ -218,12 +218,15 @@ class Objects:
             self._missed.difference_update(names)
         found = _codes(result, _EXCLUSIVE_CODE_OF if exclusive else _CODE_OF)
         if config.with_hard_pin or config.with_soft_pin:
-            stored = [i for i in self._to_pin(names, result) if found[i] == codes.OK]
-            pinned = self._pin([names[i] for i in stored], config, exclusive)
+            stored = [names[i] for i in self._to_pin(names, result) if found[i] == codes.OK]
+            gone, refused = self._pin(stored, config)
             with self._lock:
-                self._pending_pins.difference_update(names[i] for i in stored)
-            for i, code in zip(stored, pinned, strict=True):
-                found[i] = code
+                # An object that seems gone may only be out of reach, so it still needs its pin.
+                self._pending_pins -= set(stored) - set(gone)
+            # EXISTS makes an upsert try again.
+            failed = dict.fromkeys(gone, codes.EXISTS if exclusive else codes.NO_SPACE)
+            failed |= dict.fromkeys(refused, codes.NO_SPACE)
+            found = [failed.get(name, code) for name, code in zip(names, found, strict=True)]
         self._end_soft_pins(0 if codes.NO_SPACE in found else math.inf)
         return found
 
@@ -249,28 +252,36 @@ class Objects:
                 i for i, status in enumerate(result) if status and names[i] in self._pending_pins
             ]
 
-    def _pin(self, names: list[Key], config: ReplicateConfig, exclusive: bool) -> list[int]:
-        if not names:
-            return []
+    def _pin(self, names: list[Key], config: ReplicateConfig) -> tuple[list[Key], list[Key]]:
+        """Pins new objects, and returns those that lack their hard pin, as `pin_each` does."""
         if not config.with_hard_pin:
-            self.pin_softly(names, soft_pin_ns(config))
-        elif self.store.pin(names, keep=True) < len(names):
-            # If another client has just removed an object, return EXISTS to make our upsert retry.
-            if exclusive:
-                lost = {name for name in names if not self.store.pin([name], keep=True)}
-                if not any(map(self._pin_is_refused, lost)):
-                    return [codes.EXISTS if name in lost else codes.OK for name in names]
-            # The caller asked for pins that we cannot provide, so undo the put.
-            self.warnings.say("pin", "a hard pin was refused, so its batch was not stored")
-            self.store.remove(names)
-            return [codes.NO_SPACE] * len(names)
-        return [codes.OK] * len(names)
+            if names:
+                self.pin_softly(names, soft_pin_ns(config))
+            return [], []
+        gone, refused = self.pin_each(names, lambda some: self.store.pin(some, keep=True))
+        if gone or refused:
+            self.warnings.say("pin", "a hard pin was refused, or its object was already gone")
+        if refused:
+            # The caller asked for pins that we cannot provide, so undo these puts.
+            self.store.remove(refused)
+        return gone, refused
 
-    def _pin_is_refused(self, name: Key) -> bool:
-        """Returns whether the object exists but cannot be pinned."""
-        store = self.store
-        # Try four times, because a concurrent upsert can make a pin fail temporarily.
-        return all(not store.pin([name], keep=True) and store.touch([name]) for _ in range(4))
+    def pin_each(
+        self, names: list[Key], pin: Callable[[list[Key]], int]
+    ) -> tuple[list[Key], list[Key]]:
+        """Pins the objects with `pin`, which returns a count. Raises KvstoreError.
+
+        Returns the objects that were gone, and those that exist but were refused a pin.
+        """
+        gone: list[Key] = []
+        # A full quota refuses the pins of objects that exist. A concurrent upsert can look the same
+        # for a moment, so try four times.
+        for _ in range(4):
+            names = _failing(names, pin)
+            missing = set(_failing(names, self.store.touch))
+            gone += missing
+            names = [name for name in names if name not in missing]
+        return gone, names
 
     def pin_softly(self, names: list[Key], ttl_ns: int) -> int:
         """Gives the objects a soft pin, as far as the quota allows. Raises KvstoreError.
@@ -545,6 +556,16 @@ class Objects:
         found = self.remove([name for name in names if pattern.search(_text(name))])
         failed = [code for code in found if code not in (codes.OK, codes.NOT_FOUND)]
         return failed[0] if failed else found.count(codes.OK)
+
+
+def _failing(names: list[Key], call: Callable[[list[Key]], int]) -> list[Key]:
+    """Returns the objects on which `call` fails. The nodes give only a count, so this bisects."""
+    if not names or (count := call(names)) == len(names):
+        return []
+    if count == 0:
+        return names
+    half = len(names) // 2
+    return _failing(names[:half], call) + _failing(names[half:], call)
 
 
 def _codes(result: Statuses, code_of: list[int] = _CODE_OF) -> list[int]:

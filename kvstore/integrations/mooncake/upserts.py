@@ -138,20 +138,9 @@ class _UpsertIo:
         return {name for ttl_ns, group in by_ttl.items() for name in self._pin_group(group, ttl_ns)}
 
     def _pin_group(self, names: list[Key], ttl_ns: int) -> list[Key]:
-        # A full quota refuses the pins of objects that exist. A concurrent upsert can look the same
-        # for a moment, so try four times.
-        for _ in range(4):
-            names = self._not_pinned(names, ttl_ns)
-            if not names or self._objects.store.touch(names) < len(names):
-                return names
-        return []
-
-    def _not_pinned(self, names: list[Key], ttl_ns: int) -> list[Key]:
-        """Pins the objects. The nodes give only a count, so this bisects to find the failures."""
-        if (count := self._objects.pin_softly(names, ttl_ns)) in (0, len(names)):
-            return [] if count else names
-        half = len(names) // 2
-        return self._not_pinned(names[:half], ttl_ns) + self._not_pinned(names[half:], ttl_ns)
+        objects = self._objects
+        gone, _ = objects.pin_each(names, lambda some: objects.pin_softly(some, ttl_ns))
+        return gone
 
     def _insert(self, names: list[Key], config: ReplicateConfig) -> None:
         stored = self._objects.insert(names, [self._blocks[name] for name in names], config)
