@@ -16,6 +16,7 @@ from builders import same_package, write_private
 from nodes import MIB, NodeProcess, in_time, until
 from peers import AS_MOONCAKE, EXAMPLES, RECORDED, mooncake_calls, output_of
 from peers import mooncake_client as client
+from pool import Pool
 
 import kvstore
 from kvstore.integrations.mooncake import (
@@ -212,6 +213,27 @@ def test_an_upsert_beyond_the_pin_quota_costs_only_the_objects_that_do_not_fit(t
         assert store.batch_is_exist(keys) == [1, 1, 1, 0]
         assert store.get_batch(keys[:3]) == values[:3]
         assert store._objects.store.usage().pinned_blocks == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("away", ["paused", "killed"])
+def test_a_removal_by_regex_fails_while_a_node_may_return_with_a_match(tmp_path, monkeypatch, away):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "2")
+    with Pool(tmp_path, "--state", str(tmp_path / "state")) as pool:
+        holder = pool.node("", ssd=tmp_path / "ssd", ssd_capacity=128 * MIB)
+        with client(holder.address) as direct:
+            assert direct.put_batch(["old", "other"], [b"1", b"2"]) == 0
+        pool.restart(holder)  # The stop writes the objects to the SSD.
+        pool.node("")
+        with client(pool.master.address) as store:
+            until(lambda: store.get("old") == b"1")
+            holder.pause() if away == "paused" else holder.kill()
+            until(lambda: pool.states()[holder.address]["suspect"])
+            assert store.remove_by_regex("^old") == -900
+            holder.resume() if away == "paused" else holder.start()
+            until(lambda: store.remove_by_regex("^old") >= 0)
+            until(lambda: store.get("other") == b"2")
+            assert store.get("old") == b""
 
 
 def test_a_batch_is_one_call_of_the_store(node, monkeypatch):

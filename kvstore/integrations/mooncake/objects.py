@@ -22,7 +22,8 @@ import numpy as np
 
 import kvstore
 import kvstore.integrations.mooncake.values as codes
-from kvstore.config import REPLICAS_MAX
+from kvstore import _core
+from kvstore.config import REPLICAS_MAX, parse_token
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
 from kvstore.integrations.connection import Connection, Warnings
 from kvstore.integrations.mooncake.nodes import Nodes, Removed, put_for_upsert
@@ -544,6 +545,8 @@ class Objects:
         Returns the number of objects removed, or a negative error code.
         """
         try:
+            # A node may leave or return while the objects are listed, so ask before and after.
+            away = self._nodes_away() if pattern else set()
             names = {each.text for each in self.store.list() if each.text}
             if pattern is None:
                 self.store.clear()
@@ -551,11 +554,31 @@ class Objects:
                     self._soft_pins = SoftPins()
                 self._wait_until_unlisted(list(names)[:BATCH_MAX])
                 return len(names)
+            away |= self._nodes_away()
         except KvstoreError as error:
             return self._code_of(error)
         found = self.remove([name for name in names if pattern.search(_text(name))])
         failed = [code for code in found if code not in (codes.OK, codes.NOT_FOUND)]
+        if away:
+            why = f"objects that match may return with {', '.join(sorted(away))}; call again then"
+            self.warnings.say("regex", why)
+            return codes.UNAVAILABLE
         return failed[0] if failed else found.count(codes.OK)
+
+    def _nodes_away(self) -> set[str]:
+        """Returns the nodes that may come back with objects that `Store.list` omits.
+
+        Raises KvstoreError, also if a node is silent.
+        """
+        self.store._native.check_nodes()
+        address, token = self._connection.address, parse_token(self._connection.options.token)
+        nodes, _ = _core.nodes_at(address, token, self.store._timeout_ns(None))
+        return {
+            node["address"]
+            for node in nodes
+            if node["restarting"]
+            or (node["disk"] != "none" and (node["absent"] or node["suspect"]))
+        }
 
 
 def _failing(names: list[Key], call: Callable[[list[Key]], int]) -> list[Key]:
