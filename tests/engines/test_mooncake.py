@@ -236,6 +236,35 @@ def test_a_removal_by_regex_fails_while_a_node_may_return_with_a_match(tmp_path,
             assert store.get("old") == b""
 
 
+@pytest.mark.parametrize(
+    "size_of",
+    [
+        lambda store: store.get_size("cold"),
+        lambda store: store.get_batch(["cold", "absent"])[0].count(b"c"),
+        lambda store: sum(each.place.size for each in store.get_replica_desc("cold")),
+    ],
+    ids=["size", "get", "replicas"],
+)
+def test_an_object_on_ssd_waits_for_the_room_that_other_reads_hold(tmp_path, monkeypatch, size_of):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "60")
+    options = {"dram": 16 * MIB, "ssd": tmp_path / "ssd", "ssd_capacity": "128MiB"}
+    with NodeProcess(tmp_path, **options) as node, client(node.address) as store:
+        native, lease = store._objects.store, store._objects._lease
+        for key in ("cold", "warm", "hot"):
+            assert store.put(key, key[0].encode() * 6 * MIB) == 0
+            assert native.settle()
+        with native.match_prefix(["warm", "hot"]) as other_read:
+            assert other_read.blocks == 2
+
+            def lease_and_end_the_other_read(names):
+                hit = lease(names)
+                other_read.close()
+                return hit
+
+            monkeypatch.setattr(store._objects, "_lease", lease_and_end_the_other_read)
+            assert size_of(store) == 6 * MIB
+
+
 def test_a_batch_is_one_call_of_the_store(node, monkeypatch):
     calls = []
     for name in ("put", "get"):

@@ -49,6 +49,7 @@ GUESS_BYTES_MAX: Final = 1 << 20
 # A removal waits up to REPORT_S for the master to update its index.
 # The master's index lags because nodes report their changes only every 10 ms.
 REPORT_S: Final = 1.0
+ROOM_PAUSE_S: Final = 0.01  # A lease that finds no room in DRAM is repeated this often.
 SOFT_PIN_S: Final = 1800.0  # Soft pins last 30 minutes by default, as in Mooncake.
 SOFT_PIN_MS_MAX: Final = 2**42  # A pin's duration is converted to nanoseconds, and must fit int64.
 # Nodes older than 0.5 never end a pin to make room, so soft pins may cover only 25% of their DRAM.
@@ -370,6 +371,24 @@ class Objects:
         leases = store._native.lookup(store._resolve(names)[0], 0, True)
         return kvstore.Hit(store.spec, leases, store._timeout_ns(None))
 
+    def _deadline(self) -> float:
+        return time.monotonic() + self._connection.options.timeout_s
+
+    def _lease_when_room(self, names: list[Key], deadline: float) -> kvstore.Hit:
+        """Does a `_lease`, but waits until `deadline` if the first object exists and is not leased.
+
+        An object on SSD needs room in DRAM, which other reads may hold for the moment.
+        """
+        while not (hit := self._lease(names)).blocks:
+            if time.monotonic() >= deadline:
+                self.warnings.say("room", "an object could not be brought into DRAM in time")
+                break
+            if not self.store.touch(names[:1]):
+                break
+            hit.close()
+            time.sleep(ROOM_PAUSE_S)
+        return hit
+
     def _held(self, names: list[Key]) -> list[int]:
         def ask(part: slice) -> list[int]:
             held: list[int] = self.store.exists_async(names[part]).wait().view(np.uint8).tolist()
@@ -410,10 +429,11 @@ class Objects:
         found: list[BufferHandle | int] = [code if code < 0 else codes.NOT_FOUND for code in held]
         left = [i for i, code in enumerate(held) if code == 1]
         self._count_misses([name for name, code in zip(names, held, strict=True) if code == 0])
+        deadline = self._deadline()
         try:
             # Each read stops at the first missing key, so skip that key and read the rest.
             while left:
-                run = self._read_run([names[i] for i in left[:BATCH_MAX]])
+                run = self._read_run([names[i] for i in left[:BATCH_MAX]], deadline)
                 for i, value in zip(left, run, strict=False):
                     found[i] = value
                 left = left[max(len(run), 1) :]
@@ -438,8 +458,10 @@ class Objects:
         del value[int(result.nbytes[0]) :]
         return _codes(result)[0] or value
 
-    def _read_run(self, names: list[Key]) -> list[BufferHandle | int]:
-        with self._match(names) as hit:
+    def _read_run(self, names: list[Key], deadline: float) -> list[BufferHandle | int]:
+        if not (count := self._match(names).blocks):
+            return []
+        with self._lease_when_room(names[:count], deadline) as hit:
             values = [BufferHandle(length) for length in hit.lengths]
             result = hit.read(values)
         for value, size in zip(values, result.nbytes.tolist(), strict=True):
@@ -462,16 +484,18 @@ class Objects:
         if (held := self._held(names)[0]) != 1:
             return held or codes.NOT_FOUND
         try:
-            with self._lease(names) as hit:
+            with self._lease_when_room(names, self._deadline()) as hit:
                 return hit.lengths[0] if hit.blocks else codes.NOT_FOUND
         except KvstoreError as error:
             return self._code_of(error)
 
     def replicas(self, key: Key) -> list[ReplicaDescriptor]:
         """Returns the object's replicas, or an empty list if the object is not found."""
+        names = names_of([key])
         try:
-            match = self._match(names_of([key]))
-            with match as hit:
+            if not (match := self._match(names)).blocks:
+                return []
+            with self._lease_when_room(names, self._deadline()) as hit:
                 places = [Descriptor(size, node) for size in hit.lengths for node in match.by_node]
         except KvstoreError as error:
             self._code_of(error)
