@@ -317,6 +317,7 @@ def test_a_tenants_token_is_enough_for_upserts(tmp_path, monkeypatch):
                 for value in (b"1", b"2"):
                     assert store.upsert("key", value, ReplicateConfig(replica_num=2)) == 0
                     assert store.get("key") == value
+                assert store.remove_by_regex("absent") == 0
         nodes[0].pause()
         pool.master.kill()
         pool.master.start()

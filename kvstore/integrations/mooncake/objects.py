@@ -594,7 +594,10 @@ class Objects:
 
         Raises KvstoreError, also if a node is silent.
         """
-        self.store._native.check_nodes()
+        native = self.store._native
+        if native.look_at_nodes(self._nodes[self.store].keys([])) is None:
+            return set()  # This is a single node, whose silence makes the list itself fail.
+        native.check_nodes()
         address, token = self._connection.address, parse_token(self._connection.options.token)
         nodes, _ = _core.nodes_at(address, token, self.store._timeout_ns(None))
         return {
