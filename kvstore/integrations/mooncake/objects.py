@@ -600,12 +600,15 @@ class Objects:
         native.check_nodes()
         address, token = self._connection.address, parse_token(self._connection.options.token)
         nodes, _ = _core.nodes_at(address, token, self.store._timeout_ns(None))
-        return {
-            node["address"]
-            for node in nodes
-            if node["restarting"]
-            or (node["disk"] != "none" and (node["absent"] or node["suspect"]))
-        }
+        return {node["address"] for node in nodes if _hides_objects(node)}
+
+
+def _hides_objects(node: dict[str, Any]) -> bool:
+    """Returns whether a node, as the master describes it, may have objects that it cannot list."""
+    # A restarted node's disk is also "off" until the node has applied the removals that it missed.
+    if node["restarting"] or node["disk"] == "off" or node["disks_off"]:
+        return True
+    return node["disk"] == "on" and bool(node["absent"] or node["suspect"])
 
 
 def _failing(names: list[Key], call: Callable[[list[Key]], int]) -> list[Key]:
