@@ -16,6 +16,7 @@ from builders import same_package, write_private
 from nodes import MIB, NodeProcess, in_time, until
 from peers import AS_MOONCAKE, EXAMPLES, RECORDED, mooncake_calls, output_of
 from peers import mooncake_client as client
+from pool import Pool
 
 import kvstore
 from kvstore.integrations.mooncake import (
@@ -186,6 +187,82 @@ def test_a_pool_of_hard_pins_is_full(tmp_path, monkeypatch):
         assert (codes[0], codes[-1]) == (0, -200)
         assert store.batch_is_exist(list("01234")) == [int(code == 0) for code in codes]
         assert store.put("too large", bytes(16 * MIB)) == -600
+
+
+def test_a_removal_before_a_hard_pin_costs_no_other_object_of_the_batch(node, monkeypatch):
+    pin, config = kvstore.Store.pin, ReplicateConfig(with_hard_pin=True)
+    with client(node.address) as store, client(node.address) as other:
+
+        def pin_after_a_removal(*arguments, **named):
+            monkeypatch.setattr(kvstore.Store, "pin", pin)
+            assert other.remove("b") == 0
+            return pin(*arguments, **named)
+
+        monkeypatch.setattr(kvstore.Store, "pin", pin_after_a_removal)
+        assert store.put_batch(list("abc"), [b"1", b"2", b"3"], config) == -200
+        assert store.get_batch(list("abc")) == [b"1", b"", b"3"]
+        assert store._objects.store.usage().pinned_blocks == 2
+
+
+def test_an_upsert_beyond_the_pin_quota_costs_only_the_objects_that_do_not_fit(tmp_path):
+    keys, values = list("abcd"), [b"1" * MIB] * 3 + [b"2" * 2 * MIB]
+    options = {"dram": 16 * MIB, "pin_fraction": 0.25}
+    with NodeProcess(tmp_path, **options) as node, client(node.address) as store:
+        assert store.put_batch(keys, [bytes(MIB)] * 4, ReplicateConfig(with_hard_pin=True)) == 0
+        assert store.upsert_batch(keys, values) == -200
+        assert store.batch_is_exist(keys) == [1, 1, 1, 0]
+        assert store.get_batch(keys[:3]) == values[:3]
+        assert store._objects.store.usage().pinned_blocks == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("away", ["paused", "killed"])
+def test_a_removal_by_regex_fails_while_a_node_may_return_with_a_match(tmp_path, monkeypatch, away):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "2")
+    with Pool(tmp_path, "--state", str(tmp_path / "state")) as pool:
+        holder = pool.node("", ssd=tmp_path / "ssd", ssd_capacity=128 * MIB)
+        with client(holder.address) as direct:
+            assert direct.put_batch(["old", "other"], [b"1", b"2"]) == 0
+        pool.restart(holder)  # The stop writes the objects to the SSD.
+        pool.node("")
+        with client(pool.master.address) as store:
+            until(lambda: store.get("old") == b"1")
+            holder.pause() if away == "paused" else holder.kill()
+            until(lambda: pool.states()[holder.address]["suspect"])
+            assert store.remove_by_regex("^old") == -900
+            holder.resume() if away == "paused" else holder.start()
+            until(lambda: store.remove_by_regex("^old") >= 0)
+            until(lambda: store.get("other") == b"2")
+            assert store.get("old") == b""
+
+
+@pytest.mark.parametrize(
+    "size_of",
+    [
+        lambda store: store.get_size("cold"),
+        lambda store: store.get_batch(["cold", "absent"])[0].count(b"c"),
+        lambda store: sum(each.place.size for each in store.get_replica_desc("cold")),
+    ],
+    ids=["size", "get", "replicas"],
+)
+def test_an_object_on_ssd_waits_for_the_room_that_other_reads_hold(tmp_path, monkeypatch, size_of):
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "60")
+    options = {"dram": 16 * MIB, "ssd": tmp_path / "ssd", "ssd_capacity": "128MiB"}
+    with NodeProcess(tmp_path, **options) as node, client(node.address) as store:
+        native, lease = store._objects.store, store._objects._lease
+        for key in ("cold", "warm", "hot"):
+            assert store.put(key, key[0].encode() * 6 * MIB) == 0
+            assert native.settle()
+        with native.match_prefix(["warm", "hot"]) as other_read:
+            assert other_read.blocks == 2
+
+            def lease_and_end_the_other_read(names):
+                hit = lease(names)
+                other_read.close()
+                return hit
+
+            monkeypatch.setattr(store._objects, "_lease", lease_and_end_the_other_read)
+            assert size_of(store) == 6 * MIB
 
 
 def test_a_batch_is_one_call_of_the_store(node, monkeypatch):

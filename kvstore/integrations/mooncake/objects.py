@@ -22,7 +22,8 @@ import numpy as np
 
 import kvstore
 import kvstore.integrations.mooncake.values as codes
-from kvstore.config import REPLICAS_MAX
+from kvstore import _core
+from kvstore.config import REPLICAS_MAX, parse_token
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
 from kvstore.integrations.connection import Connection, Warnings
 from kvstore.integrations.mooncake.nodes import Nodes, Removed, put_for_upsert
@@ -48,6 +49,7 @@ GUESS_BYTES_MAX: Final = 1 << 20
 # A removal waits up to REPORT_S for the master to update its index.
 # The master's index lags because nodes report their changes only every 10 ms.
 REPORT_S: Final = 1.0
+ROOM_PAUSE_S: Final = 0.01  # A lease that finds no room in DRAM is repeated this often.
 SOFT_PIN_S: Final = 1800.0  # Soft pins last 30 minutes by default, as in Mooncake.
 SOFT_PIN_MS_MAX: Final = 2**42  # A pin's duration is converted to nanoseconds, and must fit int64.
 # Nodes older than 0.5 never end a pin to make room, so soft pins may cover only 25% of their DRAM.
@@ -218,12 +220,15 @@ class Objects:
             self._missed.difference_update(names)
         found = _codes(result, _EXCLUSIVE_CODE_OF if exclusive else _CODE_OF)
         if config.with_hard_pin or config.with_soft_pin:
-            stored = [i for i in self._to_pin(names, result) if found[i] == codes.OK]
-            pinned = self._pin([names[i] for i in stored], config, exclusive)
+            stored = [names[i] for i in self._to_pin(names, result) if found[i] == codes.OK]
+            gone, refused = self._pin(stored, config)
             with self._lock:
-                self._pending_pins.difference_update(names[i] for i in stored)
-            for i, code in zip(stored, pinned, strict=True):
-                found[i] = code
+                # An object that seems gone may only be out of reach, so it still needs its pin.
+                self._pending_pins -= set(stored) - set(gone)
+            # EXISTS makes an upsert try again.
+            failed = dict.fromkeys(gone, codes.EXISTS if exclusive else codes.NO_SPACE)
+            failed |= dict.fromkeys(refused, codes.NO_SPACE)
+            found = [failed.get(name, code) for name, code in zip(names, found, strict=True)]
         self._end_soft_pins(0 if codes.NO_SPACE in found else math.inf)
         return found
 
@@ -249,28 +254,36 @@ class Objects:
                 i for i, status in enumerate(result) if status and names[i] in self._pending_pins
             ]
 
-    def _pin(self, names: list[Key], config: ReplicateConfig, exclusive: bool) -> list[int]:
-        if not names:
-            return []
+    def _pin(self, names: list[Key], config: ReplicateConfig) -> tuple[list[Key], list[Key]]:
+        """Pins new objects, and returns those that lack their hard pin, as `pin_each` does."""
         if not config.with_hard_pin:
-            self.pin_softly(names, soft_pin_ns(config))
-        elif self.store.pin(names, keep=True) < len(names):
-            # If another client has just removed an object, return EXISTS to make our upsert retry.
-            if exclusive:
-                lost = {name for name in names if not self.store.pin([name], keep=True)}
-                if not any(map(self._pin_is_refused, lost)):
-                    return [codes.EXISTS if name in lost else codes.OK for name in names]
-            # The caller asked for pins that we cannot provide, so undo the put.
-            self.warnings.say("pin", "a hard pin was refused, so its batch was not stored")
-            self.store.remove(names)
-            return [codes.NO_SPACE] * len(names)
-        return [codes.OK] * len(names)
+            if names:
+                self.pin_softly(names, soft_pin_ns(config))
+            return [], []
+        gone, refused = self.pin_each(names, lambda some: self.store.pin(some, keep=True))
+        if gone or refused:
+            self.warnings.say("pin", "a hard pin was refused, or its object was already gone")
+        if refused:
+            # The caller asked for pins that we cannot provide, so undo these puts.
+            self.store.remove(refused)
+        return gone, refused
 
-    def _pin_is_refused(self, name: Key) -> bool:
-        """Returns whether the object exists but cannot be pinned."""
-        store = self.store
-        # Try four times, because a concurrent upsert can make a pin fail temporarily.
-        return all(not store.pin([name], keep=True) and store.touch([name]) for _ in range(4))
+    def pin_each(
+        self, names: list[Key], pin: Callable[[list[Key]], int]
+    ) -> tuple[list[Key], list[Key]]:
+        """Pins the objects with `pin`, which returns a count. Raises KvstoreError.
+
+        Returns the objects that were gone, and those that exist but were refused a pin.
+        """
+        gone: list[Key] = []
+        # A full quota refuses the pins of objects that exist. A concurrent upsert can look the same
+        # for a moment, so try four times.
+        for _ in range(4):
+            names = _failing(names, pin)
+            missing = set(_failing(names, self.store.touch))
+            gone += missing
+            names = [name for name in names if name not in missing]
+        return gone, names
 
     def pin_softly(self, names: list[Key], ttl_ns: int) -> int:
         """Gives the objects a soft pin, as far as the quota allows. Raises KvstoreError.
@@ -358,6 +371,24 @@ class Objects:
         leases = store._native.lookup(store._resolve(names)[0], 0, True)
         return kvstore.Hit(store.spec, leases, store._timeout_ns(None))
 
+    def _deadline(self) -> float:
+        return time.monotonic() + self._connection.options.timeout_s
+
+    def _lease_when_room(self, names: list[Key], deadline: float) -> kvstore.Hit:
+        """Does a `_lease`, but waits until `deadline` if the first object exists and is not leased.
+
+        An object on SSD needs room in DRAM, which other reads may hold for the moment.
+        """
+        while not (hit := self._lease(names)).blocks:
+            if time.monotonic() >= deadline:
+                self.warnings.say("room", "an object could not be brought into DRAM in time")
+                break
+            if not self.store.touch(names[:1]):
+                break
+            hit.close()
+            time.sleep(ROOM_PAUSE_S)
+        return hit
+
     def _held(self, names: list[Key]) -> list[int]:
         def ask(part: slice) -> list[int]:
             held: list[int] = self.store.exists_async(names[part]).wait().view(np.uint8).tolist()
@@ -398,10 +429,11 @@ class Objects:
         found: list[BufferHandle | int] = [code if code < 0 else codes.NOT_FOUND for code in held]
         left = [i for i, code in enumerate(held) if code == 1]
         self._count_misses([name for name, code in zip(names, held, strict=True) if code == 0])
+        deadline = self._deadline()
         try:
             # Each read stops at the first missing key, so skip that key and read the rest.
             while left:
-                run = self._read_run([names[i] for i in left[:BATCH_MAX]])
+                run = self._read_run([names[i] for i in left[:BATCH_MAX]], deadline)
                 for i, value in zip(left, run, strict=False):
                     found[i] = value
                 left = left[max(len(run), 1) :]
@@ -426,8 +458,10 @@ class Objects:
         del value[int(result.nbytes[0]) :]
         return _codes(result)[0] or value
 
-    def _read_run(self, names: list[Key]) -> list[BufferHandle | int]:
-        with self._match(names) as hit:
+    def _read_run(self, names: list[Key], deadline: float) -> list[BufferHandle | int]:
+        if not (count := self._match(names).blocks):
+            return []
+        with self._lease_when_room(names[:count], deadline) as hit:
             values = [BufferHandle(length) for length in hit.lengths]
             result = hit.read(values)
         for value, size in zip(values, result.nbytes.tolist(), strict=True):
@@ -450,16 +484,18 @@ class Objects:
         if (held := self._held(names)[0]) != 1:
             return held or codes.NOT_FOUND
         try:
-            with self._lease(names) as hit:
+            with self._lease_when_room(names, self._deadline()) as hit:
                 return hit.lengths[0] if hit.blocks else codes.NOT_FOUND
         except KvstoreError as error:
             return self._code_of(error)
 
     def replicas(self, key: Key) -> list[ReplicaDescriptor]:
         """Returns the object's replicas, or an empty list if the object is not found."""
+        names = names_of([key])
         try:
-            match = self._match(names_of([key]))
-            with match as hit:
+            if not (match := self._match(names)).blocks:
+                return []
+            with self._lease_when_room(names, self._deadline()) as hit:
                 places = [Descriptor(size, node) for size in hit.lengths for node in match.by_node]
         except KvstoreError as error:
             self._code_of(error)
@@ -533,6 +569,8 @@ class Objects:
         Returns the number of objects removed, or a negative error code.
         """
         try:
+            # A node may leave or return while the objects are listed, so ask before and after.
+            away = self._nodes_away() if pattern else set()
             names = {each.text for each in self.store.list() if each.text}
             if pattern is None:
                 self.store.clear()
@@ -540,11 +578,47 @@ class Objects:
                     self._soft_pins = SoftPins()
                 self._wait_until_unlisted(list(names)[:BATCH_MAX])
                 return len(names)
+            away |= self._nodes_away()
         except KvstoreError as error:
             return self._code_of(error)
         found = self.remove([name for name in names if pattern.search(_text(name))])
         failed = [code for code in found if code not in (codes.OK, codes.NOT_FOUND)]
+        if away:
+            why = f"objects that match may return with {', '.join(sorted(away))}; call again then"
+            self.warnings.say("regex", why)
+            return codes.UNAVAILABLE
         return failed[0] if failed else found.count(codes.OK)
+
+    def _nodes_away(self) -> set[str]:
+        """Returns the nodes that may come back with objects that `Store.list` omits.
+
+        Raises KvstoreError, also if a node is silent.
+        """
+        native = self.store._native
+        if native.look_at_nodes(self._nodes[self.store].keys([])) is None:
+            return set()  # This is a single node, whose silence makes the list itself fail.
+        native.check_nodes()
+        address, token = self._connection.address, parse_token(self._connection.options.token)
+        nodes, _ = _core.nodes_at(address, token, self.store._timeout_ns(None))
+        return {node["address"] for node in nodes if _hides_objects(node)}
+
+
+def _hides_objects(node: dict[str, Any]) -> bool:
+    """Returns whether a node, as the master describes it, may have objects that it cannot list."""
+    # A restarted node's disk is also "off" until the node has applied the removals that it missed.
+    if node["restarting"] or node["disk"] == "off" or node["disks_off"]:
+        return True
+    return node["disk"] == "on" and bool(node["absent"] or node["suspect"])
+
+
+def _failing(names: list[Key], call: Callable[[list[Key]], int]) -> list[Key]:
+    """Returns the objects on which `call` fails. The nodes give only a count, so this bisects."""
+    if not names or (count := call(names)) == len(names):
+        return []
+    if count == 0:
+        return names
+    half = len(names) // 2
+    return _failing(names[:half], call) + _failing(names[half:], call)
 
 
 def _codes(result: Statuses, code_of: list[int] = _CODE_OF) -> list[int]:
