@@ -205,10 +205,10 @@ def test_a_slice_that_has_waited_for_a_connection_gets_its_whole_timeout(tmp_pat
 
 
 def test_a_strided_slice_waits_for_its_lease_while_others_make_progress(tmp_path, on_large_host):
-    # Eight lanes share one connection, so each later lookup waits for 7 s behind the others' reads.
-    with filled_node(tmp_path, connections_max=2) as node, Gate(node.address, delay_s=1) as gate:
-        on_large_host(gate.address, get_half_of_each_block_in_the_background, connections=8)
-        assert gate.requests[raw.type_of("Lookup")] > 8
+    # Five lanes share one connection, so a lane's second lookup waits 6 s behind the others' reads.
+    with filled_node(tmp_path, connections_max=2) as node, Gate(node.address, delay_s=1.5) as gate:
+        on_large_host(gate.address, get_half_of_each_block_in_the_background, connections=5)
+        assert gate.requests[raw.type_of("Lookup")] == 10
 
 
 @pytest.mark.parametrize("free", [0, 8])
