@@ -182,6 +182,12 @@ def test_several_hosts_and_weak_hashes_are_refused(tmp_path):
         assert "collide" in python.check(function="tier_refusal", hashes="xxhash")
 
 
+def test_a_session_saves_no_later_image_that_the_old_weights_may_have_encoded(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        assert python.check(function="tier_saves_of_a_session", encoder_cached=False) == [1, 2]
+        assert python.check(function="tier_saves_of_a_session", encoder_cached=True) == [1, 1]
+
+
 def test_chunks_are_saved_as_chains_behind_their_prefix(tmp_path):
     """A chunk spans two 16-token hashes. The last key is a partial chunk at the end of the
     prompt.

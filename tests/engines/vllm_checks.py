@@ -179,6 +179,27 @@ def tier_chains(ends, window):
     return [[[name[0] for name in chain.names], len(chain.rows)] for chain in chains]
 
 
+def tier_saves_of_a_session(encoder_cached):
+    """Returns the tier's count of saves after a streaming session's text, and after its image."""
+    from kvstore.integrations.vllm.tier import tier
+
+    with (
+        mock.patch.object(tier.KvstoreTier.__base__, "__init__", return_value=None),
+        mock.patch.object(tier.KvstoreTier, "_offloading_spec", mock.MagicMock(), create=True),
+    ):
+        ours = tier.KvstoreTier(address="127.0.0.1:1", run="a")
+    ours.trust.alone, ours._opened = True, mock.Mock()
+    ours._caches_are_empty, ours._name_prompt, ours._chains = lambda: True, mock.Mock(), mock.Mock()
+    ours.trust.weights.name("2", encoder_cached=encoder_cached)
+    request = mock.Mock(mm_features=[], prompt_is_token_ids=None, kv_transfer_params=None)
+    ours.on_match(request)
+    saves = []
+    for request.mm_features in ([], ["image"]):
+        ours.submit_store(mock.Mock(**{"req_context.req_id": request.request_id}))
+        saves.append(ours._opened.save.call_count)
+    return saves
+
+
 def trust_timestamps_after(nanoseconds):
     """Sets how old an adapter file's timestamp must be to be trusted. Returns the old setting."""
     from kvstore.integrations.vllm.worker import lora

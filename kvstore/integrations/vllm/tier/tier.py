@@ -214,7 +214,8 @@ class KvstoreTier(_Base):
         job, tracked = job_metadata, self._tracked.get(job_metadata.req_context.req_id)
         if tracked is None or self._unsafe:
             pass
-        elif not self.trust.allows(tracked.permit):
+        # A streaming session can add media after it has got its permit.
+        elif self.trust.rejects_media(tracked.request) or not self.trust.allows(tracked.permit):
             # This request's KV may be stale, and vLLM has already copied it to the CPU tier.
             self.trust.revoke()
             self._warnings.say("outdated", self._why_outdated())
