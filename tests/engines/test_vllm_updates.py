@@ -91,3 +91,22 @@ def test_an_image_that_the_old_weights_have_encoded_is_not_stored_under_the_new(
         engine.llm(call="update_weight_version", new_version="2")
         for cached in (0, 224):
             assert engine.generate(asked, image=1, reset=True)["cached"] == [cached]
+
+
+def test_a_reset_of_vllms_caches_ends_the_old_encoding_of_an_image_without_a_run(tmp_path, node):
+    before, after = prompts(70, 100)
+
+    def answer():
+        given = engine.generate([[*before, IMAGE, *after]], image=1, reset=True, logits=True)
+        engine.settle()
+        return given
+
+    with Engine(tmp_path, node.address, model="llava", skip_tokenizer_init=False) as engine:
+        answer()
+        engine.update_encoder()
+        stale = answer()  # vLLM's encoder cache supplies the old weights' output.
+        engine.llm(call="reset_encoder_cache")
+        cold, warm = answer(), answer()
+        assert logits_differ_by(cold, stale) > 0.01
+        assert (cold["cached"], warm["cached"]) == ([0], [224])
+        assert_same(warm, cold, 1e-3)

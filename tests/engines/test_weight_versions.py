@@ -48,3 +48,15 @@ def test_a_new_version_is_a_change_and_the_same_one_is_not():
     for version, changes in (("1", 1), ("1", 1), ("2", 2)):
         weights.name(version, encoder_cached=False)
         assert changed.call_count == changes
+
+
+@pytest.mark.parametrize("run", ["", "a"])
+def test_any_change_outdates_an_encoder_cache_that_is_in_use_until_its_reset(run):
+    weights = WeightVersion(run, fixed=False, on_change=mock.Mock())
+    weights.forget("an update before any image")
+    assert weights.use_encoder()
+    weights.forget("an update")
+    assert not weights.use_encoder()
+    weights.on_encoder_reset()
+    weights.forget("an update after a pause")
+    assert weights.use_encoder()

@@ -154,7 +154,7 @@ def _with_version(plain: Callable[..., Any], core: Any, weight_version: object) 
 def _with_encoder_reset(plain: Callable[..., Any], core: Any) -> None:
     plain(core)
     for weights in _weights_of(core):
-        weights.encoder_outdated = False
+        weights.on_encoder_reset()
 
 
 def _weights_of(core: Any) -> list[WeightVersion]:

@@ -67,7 +67,7 @@ class Trust:
         """Returns whether the request may get encoder outputs of earlier weights. If so, its KV
         will spoil vLLM's caches too.
         """
-        if rejected := bool(self.weights.encoder_outdated and request.mm_features):
+        if rejected := bool(request.mm_features) and not self.weights.use_encoder():
             self.doubt()
         return rejected
 

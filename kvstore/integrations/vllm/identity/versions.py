@@ -49,8 +49,9 @@ class WeightVersion:
         self._run, self._fixed, self._on_change = run, fixed, on_change
         self.salt = b""
         self.named = False  # If true, the salt comes from a weight version that a trainer set.
-        # If true, vLLM's encoder cache holds outputs that were computed with old weights.
-        self.encoder_outdated = False
+        self._encoder_used = False  # If true, vLLM's encoder cache may hold outputs.
+        self._encoder_outdated = False  # If true, some of them may come from old weights.
+        self._encoder_warned = False
 
     def forget(self, why: str) -> None:
         """Picks a random salt for block keys, so that lookups no longer find the old weights' KV.
@@ -68,8 +69,7 @@ class WeightVersion:
                 'names their versions, set "run"',
                 why,
             )
-        self.salt, self.named = os.urandom(16), False
-        self._on_change()
+        self._change(os.urandom(16), named=False)
 
     def name(self, version: object, *, encoder_cached: bool) -> None:
         """Derives a new key salt from the training run's name and the weight `version`.
@@ -85,13 +85,28 @@ class WeightVersion:
         if salt == self.salt:
             return
         _log.info("this engine shares KV with version %r of the run %r", version, self._run)
-        self.salt, self.named, self.encoder_outdated = salt, True, encoder_cached
-        if encoder_cached:
+        self._encoder_used = encoder_cached
+        self._change(salt, named=True)
+
+    def _change(self, salt: bytes, *, named: bool) -> None:
+        # Even under a random salt, stale KV in the store would outlast a reset of vLLM's caches.
+        self.salt, self.named, self._encoder_outdated = salt, named, self._encoder_used
+        self._on_change()
+
+    def use_encoder(self) -> bool:
+        """Records a request with media. Returns False if it may get outputs of old weights."""
+        self._encoder_used = True
+        if self._encoder_outdated and not self._encoder_warned:
+            self._encoder_warned = True
             _log.warning(
                 "vLLM's encoder cache has outputs of earlier weights. Until you reset it, requests "
                 "with images or other media save nothing"
             )
-        self._on_change()
+        return not self._encoder_outdated
+
+    def on_encoder_reset(self) -> None:
+        """Records that vLLM has emptied its encoder cache."""
+        self._encoder_used = self._encoder_outdated = self._encoder_warned = False
 
     def shared_as(self, namespace_id: bytes) -> str:
         """Returns an id of the namespace and weight version, or "" if the version is unknown.

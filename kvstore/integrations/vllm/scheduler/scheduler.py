@@ -267,12 +267,13 @@ class Scheduler:
         """Decides on a request whose first step since it got its pages starts at token `first`."""
         load, adapter = tracked.load, tracked.adapter
         inherits = first > (load.end if tracked.has_loaded and load.is_whole else 0)
+        permit = self.trust.permit(tracked.request, inherits=inherits)
         if adapter is not None:
             # Neither vLLM's own cache nor another connector notices that an adapter has changed.
             doubted = self._adapters.is_mixed(adapter) or not self.trust.alone
             if adapter.read_only or (inherits and doubted):
                 return NO_PERMIT
-        return self.trust.permit(tracked.request, inherits=inherits)
+        return permit
 
     def _may_save(self, tracked: Tracked) -> bool:
         return self.trust.allows(tracked.permit) and tracked.has_keys and tracked.keys is not None
