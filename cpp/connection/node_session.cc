@@ -1,8 +1,5 @@
 #include "connection/node_session.h"
 
-#include <sys/eventfd.h>
-#include <sys/resource.h>
-
 #include <algorithm>
 
 #include "connection/exchange.h"
@@ -23,15 +20,6 @@ bool over(const Deadline& wait, std::unique_lock<std::mutex>& lock, Io* failed) 
 
 std::chrono::steady_clock::time_point slice_end(const Deadline& wait) {
   return to_time_point(std::min(wait.deadline, monotonic_now() + kIoSlice));
-}
-
-// Returns whether the process uses three quarters of the descriptors that it may open. The rest is
-// for the engine, and for the first connections to other nodes.
-bool descriptors_are_scarce() {
-  rlimit limit{};
-  if (getrlimit(RLIMIT_NOFILE, &limit) != 0) return false;
-  const Descriptor lowest_free(eventfd(0, EFD_CLOEXEC));
-  return !lowest_free || static_cast<rlim_t>(lowest_free.fd()) >= limit.rlim_cur / 4 * 3;
 }
 
 }  // namespace

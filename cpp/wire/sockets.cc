@@ -8,6 +8,7 @@
 #include <poll.h>
 #include <pthread.h>
 #include <sys/eventfd.h>
+#include <sys/resource.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
@@ -156,6 +157,13 @@ void Descriptor::reset() {
   // now belong to another file.
   if (forks_ == num_forks && open_sockets().erase(fd_) > 0) close(fd_);
   fd_ = -1;
+}
+
+bool descriptors_are_scarce() {
+  rlimit limit{};
+  if (getrlimit(RLIMIT_NOFILE, &limit) != 0) return false;
+  const Descriptor lowest_free(eventfd(0, EFD_CLOEXEC));
+  return !lowest_free || static_cast<rlim_t>(lowest_free.fd()) >= limit.rlim_cur / 4 * 3;
 }
 
 Event::Event() : descriptor_(eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {

@@ -122,6 +122,9 @@ Io receive_some_of(int fd, std::span<uint8_t> out, size_t least, const Deadline&
 bool spin_for_input(int fd, Nanos spin);
 // Returns true if the connection is still open and has no unread input. The call never blocks.
 bool idle_and_alive(int fd);
+// Returns whether the process uses three quarters of the descriptors that it may open. The rest is
+// for the engine, and for the first connections to other nodes.
+bool descriptors_are_scarce();
 
 // This struct shows whether a TCP peer is acknowledging our data. A busy peer still sends
 // acknowledgements, so missing ones point to a network failure.
