@@ -151,6 +151,11 @@ class SharedSlice {
   std::vector<BlockKey> names_;
 };
 
+// Returns whether the node that holds these copies has exited.
+bool has_ended(const RemoteLeases& copies) {
+  return copies.mapping != nullptr && copies.mapping->node_ended();
+}
+
 GetOutcome read_copies(NodeClient& near, const RemoteLeases& copies, const Memories& blocks,
                        ByteRange range, const CallLimits& limits) {
   GetOutcome outcome =
@@ -158,8 +163,8 @@ GetOutcome read_copies(NodeClient& near, const RemoteLeases& copies, const Memor
         return near.shm_path().read(copies, first, into, some, limits);
       });
   // A node's successor takes over its pool without the copies, and may reuse their slots unseen.
-  const bool has_ended = copies.mapping != nullptr && copies.mapping->node_ended();
-  for (size_t i = 0; has_ended && i < blocks.size(); ++i) {
+  const bool are_void = has_ended(copies);
+  for (size_t i = 0; are_void && i < blocks.size(); ++i) {
     if (outcome.statuses[i] == Status::kOk) wipe(blocks[i]);
     outcome.fail(i, Status::kUnavailable);
   }
@@ -185,10 +190,12 @@ GetOutcome get_shared(NodeClient& far, NodeClient& near, KeySpan keys, const Mem
     shared.gather();
     outcome = read_copies(near, shared.copies, blocks, range, limits);
     shared.leave();
+    // A dead node's memory is freed at once, so blocks that were arriving there look corrupt.
+    const bool blames_far = !has_ended(shared.copies);
     for (size_t i = 0; i < keys.size(); ++i) {
       if (!leases->items[i]) {
         outcome.fail(i, Status::kMiss);
-      } else if (shared.fetched.statuses[i] > Status::kMiss) {
+      } else if (blames_far && shared.fetched.statuses[i] > Status::kMiss) {
         outcome.merge(i, shared.fetched, i);  // Asking the remote node again would fail again.
       } else if (outcome.statuses[i] != Status::kOk) {
         left.push_back(i);

@@ -12,6 +12,7 @@ from gpu import DeviceArray, stand_in
 from nodes import until
 from pool import BLOCK_BYTES, Pool, bytes_of, keys_of, put
 from ports import free_port
+from relay import Relay
 
 import kvstore
 from kvstore import GroupSpec, KVGroup, Span, Status
@@ -151,6 +152,26 @@ def test_a_rank_reads_alone_if_its_hosts_node_fails(hosts, fault):
     else:
         hosts.near.kill()
     assert get(store, 0, timeout=16).ok
+
+
+def test_a_rank_reads_alone_if_its_hosts_node_dies_while_blocks_arrive_there(tmp_path):
+    address = f"127.0.0.1:{free_port()}"
+    with Pool(tmp_path) as pool, Relay(address, rate=1e9) as relay:
+        os.unlink(pool.node("far", 64, listen=[address], advertise=relay.address).path)
+        near = pool.node("", 64, hot_fraction=0)
+        put(pool.store(), 1, BLOCKS, node=relay.address)
+        store = pool.store(transport="auto", timeout_s=60)
+        assert get(store, 0, 2).ok  # The store now maps the near node's memory.
+        assert get(store, 1, 2).ok
+        relay.rate, before = 4 * BLOCK_BYTES, relay.total
+        with ThreadPoolExecutor(1) as thread:
+            result = thread.submit(get, store, 0, 2)
+            until(lambda: relay.total > before + 2 * BLOCK_BYTES)
+            near.kill()
+            killed_at = relay.total
+            until(lambda: relay.total > killed_at + 2 * BLOCK_BYTES)
+            relay.rate = None
+            assert result.result().ok
 
 
 def test_no_rank_gets_a_wrong_byte_if_the_far_node_dies_during_the_load(hosts):
