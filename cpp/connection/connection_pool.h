@@ -10,6 +10,7 @@
 
 #include "connection/link.h"
 #include "connection/network_paths.h"
+#include "values/timing.h"
 
 namespace kvstore {
 
@@ -75,7 +76,8 @@ class ConnectionPool {
   // Closes the connections that only a past transfer needed, so that other clients of the node, and
   // other sessions of this process, can have them.
   void close_unused(Nanos now) {
-    while (idle_.size() > kConnectionsKept && now - idle_.front()->last_activity_at() >= kUnusedFor)
+    while (idle_.size() > kConnectionsKept &&
+           now - idle_.front()->last_activity_at() >= timing.session.close_unused)
       close_oldest();
   }
   void close_idle() {
@@ -98,7 +100,7 @@ class ConnectionPool {
 
  private:
   static constexpr size_t kConnectionsMax = 32, kConnectionsKept = 4;
-  static constexpr Nanos kNarrowedFor = 10'000 * kMillisecond, kUnusedFor = 10'000 * kMillisecond;
+  static constexpr Nanos kNarrowedFor = 10'000 * kMillisecond;
   void close_oldest() {
     // The ping tells the node that its last reply arrived. If we closed the connection without it,
     // the node would release the leases granted in that reply.

@@ -215,8 +215,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
                        Status otherwise);
   // Builds a put's outcome from the node's reply to the commit of blocks [0, end).
   PutOutcome finish_put(RemoteGrants& grants, size_t end, Io io, wire::PutDone done);
-  // Returns whether a load's request that has ended with `io` only waited for a connection, while
-  // other slices made progress. The request then waits again.
+  // Returns whether a load's request that has ended with `io` should be repeated. That is so if its
+  // own wait has timed out, while other slices made progress and the node still answers.
   bool waits_again(Io io, const CallLimits& limits) const {
     return io == Io::kTimedOut && limits.idle_timeout != 0 && !limits.passed() &&
            session_->answers();

@@ -15,7 +15,7 @@ constexpr std::array kWaits{
     WAIT(session, connect), WAIT(session, reconnect), WAIT(session, next_address),
     WAIT(session, first_backoff), WAIT(session, silence), WAIT(session, goodbye),
     WAIT(session, unmap_wait), WAIT(session, maintenance_busy), WAIT(session, maintenance_idle),
-    WAIT(session, slow_lookup),
+    WAIT(session, close_unused), WAIT(session, slow_lookup),
     WAIT(call, room_slice), WAIT(call, late_commit), WAIT(call, scan), WAIT(call, copy),
     WAIT(call, save_order), WAIT(call, save_yield),
     WAIT(cluster, cluster_retry), WAIT(cluster, master_turn), WAIT(cluster, next_master),

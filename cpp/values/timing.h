@@ -35,6 +35,8 @@ struct SessionTiming {
   Nanos maintenance_busy = 100 * kMillisecond;
   // The maintenance thread checks an idle session this often, which is how it notices a lost node.
   Nanos maintenance_idle = 1'000 * kMillisecond;
+  // A client closes its spare data connections once they have been idle for this long.
+  Nanos close_unused = 10'000 * kMillisecond;
   // If a DNS lookup takes longer than this, the previous result is used.
   Nanos slow_lookup = 50 * kMillisecond;
 };
