@@ -334,24 +334,25 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
   // the disks hold.
   disks_->seal();
   stop_thread();
-  const auto for_each_block = [&](const auto& visit) {
+  const auto for_each_block = [&](bool only_kept, const auto& visit) {
     blocks.stripes.for_each([&](const LockedStripe& stripe) {
       stripe->for_each_live([&](uint32_t, const Entry& entry) {
+        if (only_kept && !entry.has(Entry::kKept)) return;
         const Namespace& space = blocks.namespaces.at(entry.name_space());
         visit(blocks.tier_index.find(stripe, blocks.stripes.name(entry.key, space)),
               entry.has(Entry::kKept));
       });
     });
   };
-  for_each_block([&](std::optional<TierRef> copy, bool kept) {
+  for_each_block(false, [&](std::optional<TierRef> copy, bool kept) {
     if (copy) disk_of(*copy).set_kept(to_disk(*copy), kept);
   });
   disks_->finish(deadline);
   if (pool_is_kept) return 0;
   // The last writes may have failed, so a pin counts as saved only once its journal has caught up.
   uint64_t lost_pins = 0;
-  for_each_block([&](std::optional<TierRef> copy, bool kept) {
-    if (kept && !(copy && disk_of(*copy).wait_journaled(0, true))) ++lost_pins;
+  for_each_block(true, [&](std::optional<TierRef> copy, bool) {
+    if (!copy || !disk_of(*copy).wait_journaled(0, true)) ++lost_pins;
   });
   return lost_pins;
 }
