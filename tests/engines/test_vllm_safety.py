@@ -3,6 +3,7 @@
 The cases are weight updates, images, unusual KV formats, and models that cannot be cached.
 """
 
+import json
 import threading
 from functools import partial
 
@@ -223,6 +224,33 @@ def test_the_keys_of_images_follow_a_hubs_commit_and_not_what_a_host_has_fetched
         for path in (linked, replaced):
             path.write_text('{"max_pixels": 1024}')
         assert whole not in (keys("whole")[0], keys("part")[0])
+
+
+def test_the_keys_of_images_follow_a_processors_code_in_another_repository_or_branch(tmp_path):
+    cache, own = str(tmp_path / "cache"), tmp_path / "own"
+    own.mkdir()
+    classes = {"AutoProcessor": "owner/code--media.Processor", "AutoModel": "owner/unread--a.B"}
+    (own / "processor_config.json").write_text(json.dumps({"auto_map": classes}))
+    with Engine(tmp_path, model=None) as python:
+        keys = partial(python.check, function="keys_with_remote_code", cache=cache)
+
+        def fetch(repository, commit):
+            where = {"cache": cache, "repository": repository, "commit": commit * 40}
+            python.check(function="cache_from_hub", **where, files={"media.py": commit})
+
+        assert keys(folder=str(own)) != keys(folder=str(own))  # This host lacks the code.
+        fetch("owner/name", "0")
+        engines = [
+            {"folder": str(own)},
+            {"folder": "owner/name", "revision": "0" * 40, "code_revision": "main"},
+            {"folder": str(own), "trust_remote_code": False},
+        ]
+        seen = []
+        for commit in "12":
+            fetch("owner/code", commit), fetch("owner/name", commit)
+            seen.append([keys(**engine) for engine in engines])
+            assert seen[-1] == [keys(**engine) for engine in engines]
+        assert [old == new for old, new in zip(*seen, strict=True)] == [False, False, True]
 
 
 @pytest.mark.parametrize("hashed", [True, False], ids=["hashed", "counted"])

@@ -240,7 +240,7 @@ def processor_digest_of(folder, **arguments):
     return processor_digest(EngineArgs(model=folder, **arguments).create_engine_config())
 
 
-def keys_of_a_prompt(media=None, tower_lora=False, mask=None, folder=".", revision=None):
+def keys_of_a_prompt(media=None, tower_lora=False, mask=None, folder=".", revision=None, **model):
     """Returns the extra keys of a three-block prompt, and the first token that has no key.
 
     The prompt has a LoRA adapter, embeddings, and an image in its second block.
@@ -256,6 +256,7 @@ def keys_of_a_prompt(media=None, tower_lora=False, mask=None, folder=".", revisi
             tokenizer_revision=revision,
             tokenizer_mode="auto",
             multimodal_config=MultiModalConfig(**media or {}),
+            **{"trust_remote_code": False, "code_revision": None, **model},
         ),
         cache_config=SimpleNamespace(enable_prefix_caching=True),
         lora_config=SimpleNamespace(enable_tower_connector_lora=tower_lora),
@@ -301,6 +302,11 @@ def keys_with_a_hub_cache(cache, commit):
     revision = huggingface_hub.ResolvedRevision(commit, repo_id="owner/name")
     with only_the_cache(cache) as hub:
         return keys_of_a_prompt(folder="owner/name", revision=revision), hub.call_count
+
+
+def keys_with_remote_code(cache, **model):
+    with only_the_cache(cache):
+        return keys_of_a_prompt(**{"trust_remote_code": True, **model})
 
 
 def weights_with_a_hubs_tokenizer(folder, cache):

@@ -13,7 +13,11 @@ from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import VLLM
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.identity.loaders import why_unknown
-from kvstore.integrations.vllm.identity.processor import commit_digest, folder_digest
+from kvstore.integrations.vllm.identity.processor import (
+    code_repositories,
+    commit_digest,
+    folder_digest,
+)
 from kvstore.integrations.vllm.identity.settings import separating_settings, separating_variables
 from kvstore.integrations.weights import (
     Identity,
@@ -250,28 +254,42 @@ def processor_digest(vllm_config: Any) -> str:
     # Mistral's tokenizer processes the media.
     if model.tokenizer_mode in ("auto", "mistral") and not model.skip_tokenizer_init:
         sources.add((model.tokenizer, model.tokenizer_revision))
+    if model.trust_remote_code:
+        sources |= _code_sources(model)
     return "".join(sorted({_folder_digest(*source) for source in sources}))
 
 
-def _folder_digest(path: str, revision: str | None) -> str:
+def _code_sources(model: Any) -> set[tuple[str, str | None]]:
+    """Returns the other repositories and revisions from which a processor's code may come."""
+    of_processor = (model.multimodal_config.mm_processor_kwargs or {}).get("code_revision")
+    named = {model.code_revision, of_processor} - {None}
+    sources = {(model.model, each) for each in named if _cached(model.model, each)}
+    folder = _cached(model.model, model.revision)
+    for repository in code_repositories(folder) if folder else ():
+        cached = {(repository, each) for each in (None, *named) if _cached(repository, each)}
+        sources |= cached or {(repository, None)}
+    return sources
+
+
+def _cached(path: str, revision: str | None) -> Path | None:
     try:
-        # --download-dir applies only to the weights.
-        return folder_digest(_folder(path, revision, None))
+        return _folder(path, revision, None)  # --download-dir applies only to the weights.
     except InvalidArgument:
-        if commit := internals.resolved_commit(revision):  # This host has fetched no file yet.
-            return commit_digest(commit)
-        _log.warning(
-            "%s is not on the scheduler's host, so this engine shares no KV of media", path
-        )
-        return fingerprint(None, private_name())
+        return None
+
+
+def _folder_digest(path: str, revision: str | None) -> str:
+    if folder := _cached(path, revision):
+        return folder_digest(folder)
+    if commit := internals.resolved_commit(revision):  # This host has fetched no file yet.
+        return commit_digest(commit)
+    _log.warning("%s is not on the scheduler's host, so this engine shares no KV of media", path)
+    return fingerprint(None, private_name())
 
 
 def _files_digest(path: str, revision: str | None, pattern: str) -> str:
-    try:
-        # --download-dir applies only to the weights.
-        return files_digest(_folder(path, revision, None), pattern)
-    except InvalidArgument:
-        return ""
+    folder = _cached(path, revision)
+    return files_digest(folder, pattern) if folder else ""
 
 
 def extra_keys(request: Any, blocks: range, size: int) -> list[tuple[Any, ...] | None] | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import os
 from pathlib import Path
 from typing import Final
@@ -39,6 +40,21 @@ def folder_digest(folder: Path) -> str:
             if not (commit and path.is_symlink() and (not whole or _is_unedited(path, content))):
                 texts.append(f"{path.relative_to(folder)}:{hashlib.sha256(content).hexdigest()}")
     return fingerprint(None, *texts)
+
+
+def code_repositories(folder: Path) -> set[str]:
+    """Returns the other repositories from which this folder's processors take their code.
+
+    An `auto_map` names a class of another repository as "OWNER/NAME--module.Class".
+    """
+    classes = []
+    for path in folder.glob("*config.json"):
+        # The engine cannot have followed a file that is unreadable or has no such map.
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            for role, named in json.loads(path.read_bytes()).get("auto_map").items():
+                if not role.startswith("AutoModel"):
+                    classes += named if isinstance(named, list) else [named]
+    return {str(named).rpartition("--")[0] for named in classes} - {""}
 
 
 def _files(folder: Path) -> list[Path]:
