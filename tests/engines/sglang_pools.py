@@ -8,6 +8,7 @@ layout, MLA, ranks, pipeline stages and multiple pools.
 
 import contextlib
 import gc
+import json
 import os
 import runpy
 import sys
@@ -398,7 +399,15 @@ def check_a_checkpoints_code_counts_only_if_sglang_runs_it():
             for implementation, seen in found.items():
                 serving(model_path=str(folder), model_impl=implementation)
                 seen.add(identify("named")[1].fingerprint)
-    assert [len(seen) for seen in found.values()] == [1, 2]
+        plain, overridden = folder / "config.json", set()
+        transformers.LlamaConfig(architectures=fields["architectures"]).to_json_file(plain)
+        for body in ("pass", "edited = True"):
+            code = f"from transformers import LlamaModel\nclass Own(LlamaModel):\n    {body}\n"
+            (folder / "own.py").write_text(code)
+            given = {"model_impl": "transformers", "json_model_override_args": json.dumps(fields)}
+            serving(model_path=str(folder), **given)
+            overridden.add(identify("named")[1].fingerprint)
+    assert [len(seen) for seen in (*found.values(), overridden)] == [1, 2, 2]
 
 
 def check_later_releases_ignore_unloaded_files_and_explain_names_them():

@@ -128,6 +128,7 @@ def _files_besides_weights(path: str, revision: str | None) -> list[tuple[str, s
         config = (_folder(path, revision, None) / "config.json").read_text()
     except (InvalidArgument, OSError):  # Such a server must name its weights.
         config = ""
+    config += str(arguments()[0].get("json_model_override_args"))
     found = []
     digest = _files_digest(*tokenizer_source(), "tokenizer.json")
     if (digest or "engram" in config) and reads_tokenizer(model_fields()):
