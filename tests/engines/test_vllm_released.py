@@ -5,7 +5,7 @@ from releases import LATEST, package_of
 from vllm_engine import NEEDS_VLLM, OLD_VLLM, RELEASE, Engine, assert_same, connector, prompts
 from vllm_models import IMAGE
 
-pytestmark = [*NEEDS_VLLM, pytest.mark.long]
+pytestmark = [*NEEDS_VLLM, pytest.mark.long, pytest.mark.sample(one_in=1)]
 OLDER = ("0.2.0", "0.3.0")  # These kvstore releases run only on older vLLM versions.
 IN_CI = ("window", "latent", "state")
 (TEXT,) = prompts(300)

@@ -58,6 +58,7 @@ MADE_BY_THE_STORE = {
     "Writing",
 }
 VARIABLE = r'"(KVSTORE_[A-Z_]+)"'  # This pattern finds environment variables in source code.
+NATIVE_VARIABLE = rb"(?<=\0)KVSTORE_[A-Z_]+(?=\0)"  # This one finds them in the extension.
 
 
 def arguments(name, call):
@@ -274,6 +275,8 @@ def since_0_4():
     package = Path(kvstore.__file__).parent
     for source in package.rglob("*.py"):
         yield from (f"variable {name}" for name in re.findall(VARIABLE, source.read_text()))
+    native = re.findall(NATIVE_VARIABLE, Path(kvstore._core.__file__).read_bytes())
+    yield from (f"variable {name.decode()}" for name in native)
 
 
 def since_0_5():
