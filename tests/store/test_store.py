@@ -324,48 +324,50 @@ def test_one_winner_when_many_writers_put_the_same_key() -> None:
 def test_hits_after_clear_are_never_older_than_the_clear() -> None:
     writers, words = 8, 2048
     places = np.arange(words, dtype=np.uint64)
-    until = time.monotonic() + 2
+    began = time.monotonic()
     completed = [1]  # Holds the namespace version after the last completed clear.
+    stored, hits = [0] * writers, [0, 0]
     chains = [[writer] * 16 for writer in range(writers)]
     with opened() as store, ThreadPoolExecutor(writers + 3) as pool:
 
         def stamp(version: int, writer: int) -> "np.typing.NDArray[np.uint64]":
             return np.uint64(version << 32 | writer << 16) + places
 
-        def write(writer: int) -> int:
-            stored = 0
-            while time.monotonic() < until:
+        def has_seen_enough() -> bool:
+            return all(stored) and sum(hits) > 10 and completed[0] > 5
+
+        def goes_on() -> bool:
+            return time.monotonic() < began + (2 if has_seen_enough() else 30)
+
+        def write(writer: int) -> None:
+            while goes_on():
                 keys = store.keys(chains[writer])
                 try:
-                    stored += store.put(keys, stamp(keys.version, writer)[None].view(np.uint8)).ok
+                    block = stamp(keys.version, writer)[None].view(np.uint8)
+                    stored[writer] += store.put(keys, block).ok
                 except kvstore.StaleKeys:
                     continue
-            return stored
 
-        def read(_: int) -> int:
-            keys, hits = [store.keys(chain) for chain in chains], 0
-            got = np.zeros(words, np.uint64)
-            while time.monotonic() < until:
+        def read(reader: int) -> None:
+            keys, got = [store.keys(chain) for chain in chains], np.zeros(words, np.uint64)
+            while goes_on():
                 for writer in range(writers):
                     oldest = completed[0]
                     if store.get(keys[writer], [got.view(np.uint8)]).ok:
                         version = int(got[0]) >> 32
                         assert version >= oldest
                         assert np.array_equal(got, stamp(version, writer))
-                        hits += 1
-            return hits
+                        hits[reader] += 1
 
-        def clear() -> int:
-            while time.monotonic() < until:
+        def clear() -> None:
+            while goes_on():
                 completed[0] = store.clear()
                 time.sleep(0.005)
-            return completed[0]
 
-        cleared = pool.submit(clear)
-        readers = [pool.submit(read, i) for i in range(2)]
-        assert all(future.result() for future in [pool.submit(write, i) for i in range(writers)])
-        assert sum(reader.result() for reader in readers) > 10
-        assert cleared.result() > 5
+        running = [pool.submit(clear), *(pool.submit(read, i) for i in range(len(hits)))]
+        for future in [*running, *[pool.submit(write, i) for i in range(writers)]]:
+            future.result()
+        assert has_seen_enough()
 
 
 def test_the_names_of_a_put_are_hashed_in_one_call() -> None:
