@@ -161,10 +161,14 @@ bool Quotas::begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace&
 }
 
 bool Quotas::pins_fit(const LockedStripe& stripe, uint32_t id, int64_t further_bytes, bool moved) {
-  const Account& pinned = tenant_of(stripe, id).pinned;
-  const double most = pin_fraction_ * static_cast<double>(pool_bytes_);
-  return static_cast<double>(pinned.bytes() + further_bytes) <= most &&
-         (moved || pinned.share(further_bytes) <= 1 + kRounding);
+  const Tenant& tenant = tenant_of(stripe, id);
+  return within_pin_fraction(&tenant, further_bytes) &&
+         (moved || tenant.pinned.share(further_bytes) <= 1 + kRounding);
+}
+
+bool Quotas::within_pin_fraction(const Tenant* tenant, int64_t further_bytes) const {
+  const int64_t bytes = (tenant == nullptr ? nobody_ : *tenant).pinned.bytes() + further_bytes;
+  return static_cast<double>(bytes) <= pin_fraction_ * static_cast<double>(pool_bytes_);
 }
 
 void Quotas::count_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space,

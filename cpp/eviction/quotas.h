@@ -89,6 +89,8 @@ class Quotas {
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
   // Returns whether the block's tenant would be within those limits with this change to its pins.
   bool pins_fit(const LockedStripe& stripe, uint32_t id, int64_t further_bytes, bool moved = false);
+  // A null `tenant` stands for the clients without one.
+  bool within_pin_fraction(const Tenant* tenant, int64_t further_bytes) const;
   int64_t pinned_slot_bytes() const { return pinned_slot_bytes_.load(std::memory_order_relaxed); }
   void count_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, int change);
   uint64_t num_pinned() const { return num_pinned_.load(std::memory_order_relaxed); }

@@ -545,6 +545,7 @@ void CopyScheduler::note_at_source(const CopyOrders::Flight& flight, const wire:
     if (arrived.contains(block.key)) continue;
     if (of_drain && ++block.failures == kDrainFailuresMax) {
       drain.failed = true;
+      drain.pin_failed |= block.kept;
     } else if (block.replicas > 0) {
       queue.failed.push_back(block);
     }

@@ -120,6 +120,7 @@ struct MemberCopies {
     // `copied` is true if the drain's latest round copied at least one block. `failed` is true if
     // the drain gave up on a block after repeated failures.
     bool copied = false, failed = false;
+    bool pin_failed = false;  // It is true if the latest round gave up on a pinned block.
     wire::DrainProgress progress{};
   } drain;
 };

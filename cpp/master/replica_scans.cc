@@ -129,7 +129,7 @@ void CopyScheduler::end_drain_count(Member& member, Nanos now) {
   drain.progress.only_here = count.only_here;
   if (count.young > 0 && (drain.rounds == 0 || (drain.copied && drain.rounds < kDrainRoundsMax))) {
     ++drain.rounds;
-    drain.copied = false;
+    drain.copied = drain.pin_failed = false;
     copies.scan = {Pass::kDrainCopy, next_scan_++, now};
     return;
   }
@@ -137,9 +137,10 @@ void CopyScheduler::end_drain_count(Member& member, Nanos now) {
   // which would make the replica counts wrong.
   if (copies.scan_due <= now) return;
   const bool failed = (std::exchange(drain.failed, false) && drain.progress.left > 0) ||
-                      copies.scan.has_pin_only_here;
+                      copies.scan.has_pin_only_here || drain.pin_failed;
   drain.progress.stage = failed ? wire::DrainStage::kFailed : wire::DrainStage::kDone;
   drain.rounds = 0;
+  drain.pin_failed = false;
   if (!failed) return;
   drain.covered_until = MemberCopies::Drain().covered_until;
   copies.scan_due = now + std::max(copies.queue.backoff, timing.master.rescan_min);

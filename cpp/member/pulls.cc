@@ -129,14 +129,16 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
     pull.needs_retry = true;
     return;
   }
-  const bool hot = pull.order.reason == wire::CopyReason::kHot;
-  const Status status = replicas.commit(block, slot, hot, pull.asked_at, pull.copy_epoch);
+  const bool of_drain = pull.order.reason == wire::CopyReason::kDrain;
+  const Status status =
+      replicas.commit(block, slot, pull.order.reason, pull.asked_at, pull.copy_epoch);
   // kMiss means that the copy was refused because of a recent remove request. Ask the master to
   // retry later. A drain cannot wait for a tombstone to expire, so it retries only the copies that
   // cancel_copies() has refused.
   const bool cancelled = pull.copy_epoch != node_.blocks().table.copy_epoch();
-  pull.needs_retry |=
-      status == Status::kMiss && (cancelled || pull.order.reason != wire::CopyReason::kDrain);
+  pull.needs_retry |= status == Status::kMiss && (cancelled || !of_drain);
+  // A drain must find another node for a pin that has no room here, or fail.
+  pull.needs_retry |= status == Status::kOutOfSpace && of_drain && block.kept;
   if (status != Status::kOk) return;
   ++pull.done.copied;
   pull.done.arrived.push_back(block.key);

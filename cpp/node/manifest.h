@@ -11,7 +11,8 @@
 namespace kvstore {
 
 // A manifest consists of this header, `num_namespaces` ManifestNamespace records, `num_holds`
-// ManifestHold records, and then the blocks, oldest first.
+// ManifestHold records, the blocks (oldest first), a ManifestBlocksEnd, and ManifestSoftPin records.
+// Before version 0.6, a manifest ended with its blocks.
 struct ManifestHead {
   uint64_t data_inode = 0;
   uint64_t dram_bytes = 0;  // Holds the configured pool size, before any rounding.
@@ -55,6 +56,20 @@ struct ManifestBlock {
            c(name_space) && c(part_bytes) && c(stamp) && c(replicas) && c(flags) && c.list(parts) &&
            c.list(text);
   }
+};
+
+// This record begins like a block with an impossible number of extents. Every version's reader stops
+// at such a block, and has then consumed exactly this record.
+struct ManifestBlocksEnd {
+  Pool::Place place;
+  uint32_t num_extents = UINT32_MAX;
+  bool fields(auto& c) { return c(place.size_class) && c(place.length) && c(num_extents); }
+};
+
+struct ManifestSoftPin {
+  uint64_t offset = 0;  // The block's first extent begins at this offset in the pool.
+  Nanos deadline = 0;
+  bool fields(auto& c) { return c(offset) && c(deadline); }
 };
 
 class ManifestWriter {

@@ -82,7 +82,10 @@ void Replicas::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent
     Checksums parts(entry.parts());
     lent->push_back({describe(table_.record(stripe, id, space), space, entry.has(Entry::kKept)),
                      stripe->ref(id), table_.found(stripe, id).extents, std::nullopt, &space});
-    lent->back().about.parts = std::move(parts);
+    wire::CopiedBlock& about = lent->back().about;
+    about.parts = std::move(parts);
+    about.soft_ttl = std::max<Nanos>(0, table_.soft_pins().deadline(stripe, id) - now);
+    if (about.soft_ttl > 0) about.age = 0;  // Its receiver must not pass over it as too old.
     table_.lease(stripe, id);
     num_lent_.fetch_add(1);
     return false;  // Keep searching, because another namespace may have the same key.
@@ -129,8 +132,9 @@ void Replicas::abort(SlotId slot) {
   num_reserved_.fetch_sub(1);
 }
 
-Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, Nanos asked_at,
-                        uint64_t copy_epoch) {
+Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, wire::CopyReason reason,
+                        Nanos asked_at, uint64_t copy_epoch) {
+  const bool hot = reason == wire::CopyReason::kHot, moves = reason == wire::CopyReason::kDrain;
   Namespace* const space = namespaces_.open(block.digest);
   const auto part_size = namespaces_.part_size(block.part_bytes);
   if (space == nullptr || !part_size) {
@@ -148,6 +152,12 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, N
       block.kept && !hot && !table_.is_kept(block.key, *space) &&
       !(table_.holds(block.key, *space) &&
         table_.unkept_since(block.key, *space, BatchClock::at(asked_at, timing.copies.copy_ttl)));
+  // An unpinned copy would keep the drain from offering the block to another node.
+  if (pins && moves && !table_.holds(block.key, *space) &&
+      !table_.has_room_to_pin(*space, block.length)) {
+    abort(slot);
+    return Status::kOutOfSpace;
+  }
   Committing copy{block.key,    space,        block.version,  slot,
                   block.length, stamp,        block.parts,    block.text,
                   *part_size,   std::nullopt, block.replicas, BatchClock::at(asked_at),
@@ -155,11 +165,16 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, N
                   copy_epoch,   pins};
   const Status status = table_.commit(std::move(copy), Origin::kCopy);
   num_reserved_.fetch_sub(1);
+  if (status == Status::kOk && !hot && block.soft_ttl > 0)
+    table_.pin_softly(block.key, *space, later(asked_at, block.soft_ttl), true);
   if (!pins || (status != Status::kOk && status != Status::kExists)) return status;
-  table_.keep(block.key, *space, true, true);
-  if (table_.unkept_since(block.key, *space, BatchClock::at(asked_at)))
+  table_.free_pin_quota(block.key, *space, true);
+  const bool is_pinned = table_.keep(block.key, *space, true, true);
+  if (table_.unkept_since(block.key, *space, BatchClock::at(asked_at))) {
     table_.keep(block.key, *space, false);
-  return status;
+    return status;
+  }
+  return moves && !is_pinned ? Status::kOutOfSpace : status;
 }
 
 }  // namespace kvstore

@@ -58,10 +58,10 @@ class Replicas {
   std::optional<Pool::Taken> reserve(const wire::CopiedBlock& block, Nanos now);
   // Makes an incoming replica visible to readers. `asked_at` is the time at which this node
   // requested the copy, and `copy_epoch` was BlockTable::copy_epoch() then. Returns the same
-  // statuses as BlockTable::commit().
+  // statuses as BlockTable::commit(), and kOutOfSpace if a drain's block cannot keep its pin here.
   // REQUIRES: the request is no older than timing.copies.copy_ttl.
-  Status commit(const wire::CopiedBlock& block, SlotId slot, bool hot, Nanos asked_at,
-                uint64_t copy_epoch);
+  Status commit(const wire::CopiedBlock& block, SlotId slot, wire::CopyReason reason,
+                Nanos asked_at, uint64_t copy_epoch);
   void abort(SlotId slot);
   uint64_t num_reserved() const { return num_reserved_.load(); }
 

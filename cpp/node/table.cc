@@ -6,6 +6,13 @@
 #include "values/crc32c.h"
 
 namespace kvstore {
+namespace {
+
+SoftPins::Chooses of_same_tenant(const Namespace& space) {
+  return [&space](const Namespace& other) { return other.tenant.load() == space.tenant.load(); };
+}
+
+}  // namespace
 
 BlockTable::BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& namespaces,
                        const BatchClock& clock, EvictionOrder& order, PlannedOrder& planned,
@@ -84,14 +91,17 @@ Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Comm
     // The table has a block with this key from before the namespace was cleared. Replace it.
     drop(stripe, id, Reason::kCleared);
   }
-  const auto in_tier = tier_index_.find(stripe, name);
+  auto in_tier = tier_index_.find(stripe, name);
   // A block that is restored after a restart, or that is about to be pinned, belongs in DRAM even if
   // the SSD has its key. A client may have stored different data there, so compare the checksums.
   if ((origin == Origin::kRestart || block.pins) && in_tier) {
     const auto copy = tier_index_.tier()->find(*in_tier);
     const uint64_t part_bytes = namespaces_.part_bytes(block.part_size);
-    if (copy && copy->record.checksums == summarize(block.parts, part_bytes, block.length))
+    if (copy && copy->record.checksums == summarize(block.parts, part_bytes, block.length)) {
       block.from = in_tier;
+    } else if (block.pins && block.text.empty()) {
+      in_tier.reset();  // Two engines' KV for one hash is equally good, so the pinned one stays.
+    }
   }
   if (in_tier != block.from) return in_tier && !block.from ? Status::kExists : Status::kMiss;
   // An offline disk may hold an older block with this key. Erase that copy now, so that it does not
@@ -342,12 +352,13 @@ bool BlockTable::unpin(const BlockKey& key, const Namespace& space, uint64_t gen
   return true;
 }
 
-bool BlockTable::pin_softly(const BlockKey& key, const Namespace& space, Nanos deadline) {
+bool BlockTable::pin_softly(const BlockKey& key, const Namespace& space, Nanos deadline,
+                            bool moved) {
   const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
   if (id == kNotHere) return false;
   end_soft_pin(stripe, id);
   if (!soft_pins_.add(stripe, id, space, deadline)) return false;
-  if (!begin_pin(stripe, id, space, false)) {
+  if (!begin_pin(stripe, id, space, moved)) {
     soft_pins_.erase(stripe, id);
     return false;
   }
@@ -370,17 +381,20 @@ bool BlockTable::end_oldest_soft_pin(const SoftPins::Chooses& chooses, Stamp lim
   return oldest.has_value();
 }
 
-void BlockTable::free_pin_quota(const BlockKey& key, const Namespace& space) {
-  const auto shares_quota = [&](const Namespace& other) {
-    return other.tenant.load() == space.tenant.load();
-  };
+bool BlockTable::has_room_to_pin(const Namespace& space, uint64_t bytes) const {
+  const auto soft_bytes = static_cast<int64_t>(soft_pins_.bytes(of_same_tenant(space)));
+  return quotas_.within_pin_fraction(space.tenant.load(), static_cast<int64_t>(bytes) - soft_bytes);
+}
+
+void BlockTable::free_pin_quota(const BlockKey& key, const Namespace& space, bool moved) {
+  const SoftPins::Chooses shares_quota = of_same_tenant(space);
   const auto would_help = [&] {
     const auto [stripe, id] = stripes_.find(stripes_.name(key, space));
     if (id == kNotHere || stripe->entry(id).pinned()) return false;
     const auto length = static_cast<int64_t>(stripe->header(id).length);
-    return !quotas_.pins_fit(stripe, id, length) &&
+    return !quotas_.pins_fit(stripe, id, length, moved) &&
            quotas_.pins_fit(stripe, id,
-                            length - static_cast<int64_t>(soft_pins_.bytes(shares_quota)));
+                            length - static_cast<int64_t>(soft_pins_.bytes(shares_quota)), moved);
   };
   while (soft_pins_.any() && would_help()) {
     if (!end_oldest_soft_pin(shares_quota)) return;

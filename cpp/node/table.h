@@ -123,13 +123,15 @@ class BlockTable {
            uint64_t* bytes = nullptr);
   bool unpin(const BlockKey& key, const Namespace& space, uint64_t generation = 0);
   // Sets or replaces a block's soft pin. Returns false if the block is not in DRAM or the pin is
-  // refused.
-  bool pin_softly(const BlockKey& key, const Namespace& space, Nanos deadline);
+  // refused. `moved` has the same meaning as for keep(), also in free_pin_quota().
+  bool pin_softly(const BlockKey& key, const Namespace& space, Nanos deadline, bool moved = false);
   void end_soft_pin(const LockedStripe& stripe, uint32_t id);  // The block need not have one.
   // Ends the pin that SoftPins::oldest() finds, and returns whether there was one.
   bool end_oldest_soft_pin(const SoftPins::Chooses& chooses, Stamp limit = kNoStamp);
   // Ends as many of the tenant's soft pins as another pin on this block needs, if that is enough.
-  void free_pin_quota(const BlockKey& key, const Namespace& space);
+  void free_pin_quota(const BlockKey& key, const Namespace& space, bool moved = false);
+  // Returns whether this node's pin fraction allows a further pin, if soft pins give way.
+  bool has_room_to_pin(const Namespace& space, uint64_t bytes) const;
   const SoftPins& soft_pins() const { return soft_pins_; }
   // Sets or releases a persistent pin. Returns false if the block is not in DRAM, the pin is
   // refused, or there is no pin to release.

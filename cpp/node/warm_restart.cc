@@ -63,6 +63,7 @@ void WarmRestart::take_slots(std::unique_ptr<Manifest> manifest) {
     if (const Namespace* const space = namespaces_[block.name_space].first)
       pinned_.insert(blocks_.stripes.name(block.key, *space).fingerprint());
   }
+  for (ManifestSoftPin pin; cursor.next(&pin);) soft_deadlines_[pin.offset] = pin.deadline;
   pending_.store(true);
 }
 
@@ -122,6 +123,12 @@ bool WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_
                                     lease);
 }
 
+void WarmRestart::restore_soft_pin(const ManifestBlock& block) {
+  const auto pin = soft_deadlines_.find(block.place.extents.front().offset);
+  if (pin != soft_deadlines_.end())
+    blocks_.table.pin_softly(block.key, *namespaces_[block.name_space].first, pin->second, true);
+}
+
 bool WarmRestart::distribute_batch(std::span<Lane> lanes) {
   for (Lane& lane : lanes) lane.clear();
   const size_t end = std::min(slots_.size(), num_settled_ + kBatchBlocksPerThread * lanes.size());
@@ -153,8 +160,12 @@ void WarmRestart::settle_lane(const Lane& lane, bool commits) {
         EntryRef* const lease = held == holds_.end() ? nullptr : &held->second.lease;
         kept = part_size && commit_one(block, slot, *part_size, lease);
       }
-      if (kept && (block.flags & ManifestBlock::kKept) != 0)
-        blocks_.table.keep(block.key, *namespaces_[block.name_space].first, true, true);
+      if (kept && (block.flags & ManifestBlock::kKept) != 0) {
+        const Namespace& space = *namespaces_[block.name_space].first;
+        blocks_.table.free_pin_quota(block.key, space, true);
+        blocks_.table.keep(block.key, space, true, true);
+      }
+      if (kept) restore_soft_pin(block);
     } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the block or pin is lost.
     }
     if (!kept && held == holds_.end()) pool_.free(slot);
@@ -177,6 +188,7 @@ uint64_t WarmRestart::settle(bool commits) {
   removed_ = {};
   put_elsewhere_ = {};
   pinned_ = {};
+  soft_deadlines_ = {};
   slots_ = std::vector<SlotId>();
   return std::exchange(num_settled_, 0);
 }
@@ -260,6 +272,7 @@ Descriptor WarmRestart::write_manifest(ManifestHead head,
     ManifestHold record{pool_.place_of(slot, hold.length), std::move(hold.locks)};
     writer.add(record);
   }
+  std::vector<ManifestSoftPin> soft_pins;
   for (const auto& [stamp, ref] : by_age) {
     const auto [stripe, id] = blocks_.stripes.lock_entry(ref);
     const Entry& entry = stripe->entry(id);
@@ -277,7 +290,12 @@ Descriptor WarmRestart::write_manifest(ManifestHead head,
                          Checksums(entry.parts()),
                          stripe->text(id)};
     writer.add(record);
+    if (const Nanos deadline = blocks_.table.soft_pins().deadline(stripe, id))
+      soft_pins.push_back({record.place.extents.front().offset, deadline});
   }
+  ManifestBlocksEnd end;
+  writer.add(end);
+  for (ManifestSoftPin& pin : soft_pins) writer.add(pin);
   return writer.finish(error);
 }
 

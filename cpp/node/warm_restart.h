@@ -70,10 +70,11 @@ class WarmRestart {
   // A Lane is one thread's list of blocks to restore or discard, oldest first.
   using Lane = std::vector<std::pair<Manifest::Cursor, SlotId>>;
   // Distributes the next batch of blocks among the threads. Returns false if no blocks were left.
-  // REQUIRES: settle() holds mutex_ during this method and the next two.
+  // REQUIRES: settle() holds mutex_ during this method and the next three.
   bool distribute_batch(std::span<Lane> lanes);
   void settle_lane(const Lane& lane, bool commits);
   bool commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size, EntryRef* lease);
+  void restore_soft_pin(const ManifestBlock& block);
 
   Segment& segment_;
   Pool& pool_;
@@ -93,6 +94,7 @@ class WarmRestart {
   std::unordered_set<uint64_t> removed_, pinned_;
   // This maps the hash of each name that was put on another node to the content id of its new value.
   std::unordered_map<uint64_t, uint32_t> put_elsewhere_;
+  std::unordered_map<uint64_t, Nanos> soft_deadlines_;  // Its keys are ManifestSoftPin::offset.
   std::unordered_map<SlotId, Hold> holds_;
 };
 

@@ -249,6 +249,8 @@ struct CopiedBlock {
     c(key)(digest, 32)(version)(length)(part_bytes).list(parts, kPartsMax);
     c(text, kTextKeyBytesMax)(age)(depth)(replicas)(kept)(put_again)(label);
   }
+  // This is the time that the block's soft pin has left, or zero. Pulled::fields6() serializes it.
+  Nanos soft_ttl = 0;
 };
 // `Pulled` is the reply to a `Pull` request. Its payload is the concatenated bytes of the blocks.
 struct Pulled {
@@ -265,6 +267,9 @@ struct Pulled {
   // the source node's memory.
   std::vector<Extent> extents{};
   void fields3(auto& c) { c.list(extents, kExtentsMax); }
+  void fields6(auto& c) {
+    for (CopiedBlock& block : blocks) c(block.soft_ttl);
+  }
 };
 
 // ---- from clients and tools ---------------------------------------------------------------------

@@ -24,7 +24,7 @@ FAILURES: Final = {
     "no destination": "no other node of wire 2 answers and takes blocks; add one",
     "no master": "it has no master of 0.2 or later that answers and leads; kvstore stat says why",
     "failed": "copies from it have failed; the other nodes' logs say why (copy failed), or else "
-    "those nodes have no room for its pinned blocks",
+    "those nodes have no room for its pinned blocks, in their DRAM or their --pin-fraction",
     "none": "the drain was cancelled, or the node has restarted",
 }
 

@@ -5,7 +5,7 @@ import time
 import pytest
 from barrier import barrier
 from nodes import NodeProcess, until
-from pool import CHAIN_BLOCKS, SPEC, keys_of, put, read
+from pool import CHAIN_BLOCKS, SPEC, bytes_of, keys_of, put, read
 from ssd_blocks import names
 from stored import SECRET, TIMEOUT_S, Stored, readiness, succeeds
 
@@ -81,6 +81,43 @@ def test_a_drain_fails_while_a_pinned_block_has_no_room_elsewhere(cluster):
     leaving.kill()
     store = cluster.store()
     until(lambda: all(read(store, chain) == CHAIN_BLOCKS for chain in range(20)))
+
+
+@pytest.mark.parametrize("has_the_blocks", [False, True])
+def test_a_drain_fails_while_the_pin_fraction_refuses_a_pin(cluster, has_the_blocks):
+    leaving, staying = cluster.node("a"), cluster.node("b", pin_fraction=2 / 16)
+    store = cluster.store(leaving.address)
+    for chain in range(3):  # The other node may pin two of these chains.
+        put(store, chain)
+        assert store.pin(keys_of(store, chain), keep=True) == CHAIN_BLOCKS
+        if has_the_blocks:
+            put(cluster.store(staying.address), chain)
+    catch_up(cluster)
+    done = cluster.run("drain", leaving.address)
+    assert done.returncode == 2
+    assert "--pin-fraction" in done.stderr
+    if has_the_blocks:
+        assert store.unpin(keys_of(store, 2)) == CHAIN_BLOCKS
+        cluster.store(staying.address).unpin(keys_of(store, 2))
+    else:
+        cluster.node("c")
+    assert cluster.run("drain", leaving.address).returncode == 0
+    pinned = sum(pinned_at(cluster, node) for node in cluster.nodes[1:])
+    assert pinned == (2 if has_the_blocks else 3) * CHAIN_BLOCKS
+
+
+def test_a_drain_hands_the_pin_to_a_node_with_other_bytes_on_its_ssd(cluster):
+    leaving, staying = cluster.node("a"), cluster.node("b", ssd=True)
+    store = cluster.store(leaving.address)
+    assert cluster.store(staying.address).put(keys_of(store, 1), bytes_of(2)).ok
+    put(store, 1)
+    assert store.pin(keys_of(store, 1), keep=True) == CHAIN_BLOCKS
+    catch_up(cluster)
+    assert staying.stop() == 0
+    cluster.start(staying)
+    catch_up(cluster)
+    assert cluster.run("drain", leaving.address).returncode == 0
+    assert pinned_at(cluster, staying) == CHAIN_BLOCKS
 
 
 def test_ending_timed_pins_names_a_node_that_the_master_has_not_heard(cluster):
@@ -164,7 +201,7 @@ def test_a_scan_during_a_restart_spreads_no_pin_that_has_ended(cluster, set_timi
     cluster.forget(returning)
     assert store.unpin(keys) == len(keys)
     third = cluster.node("c")
-    time.sleep(2)
+    time.sleep(2)  # The staying node forgets the unpin.
     returning.start()
     third.kill()
     with cluster.store(returning.address) as direct:

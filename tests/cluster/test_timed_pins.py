@@ -127,6 +127,21 @@ def test_a_soft_pin_ends_without_its_client(cluster):
     until(lambda: made.usage().pinned_blocks == 1)
 
 
+@pytest.mark.parametrize("event", ["drain", "warm restart"])
+def test_a_soft_pin_moves_with_its_object_and_keeps_its_deadline(cluster, event):
+    node, objects = cluster.node("a", kept=event == "warm restart"), cluster.objects()
+    assert objects.put("long", b"x", soft(1000 * HOUR_S)) == objects.put("plain", b"x") == 0
+    assert objects.put("short", b"x", soft(4000)) == 0
+    if event == "drain":
+        leaving, node = node, cluster.node("b")
+        assert cluster.run("drain", leaving.address).returncode == 0
+    else:
+        assert node.stop() == 0
+        cluster.start(node)
+    made = cluster.store(node.address)
+    until(lambda: (made.usage().slots, made.usage().pinned_blocks) == (3, 1))
+
+
 @pytest.mark.long
 def test_an_older_node_refuses_a_time_limit_and_its_client_ends_soft_pins(cluster):
     node = cluster.node("a", by_command=True, package=package_of("0.4.0"))
