@@ -114,12 +114,24 @@ class BuildCore(build_ext):
             "KVSTORE_PYBIND11_INCLUDE": pybind11.get_include(),
             "KVSTORE_VERSION": self.distribution.get_version(),
         }
-        # Without its cache, CMake looks again at CXX, LDFLAGS and the installed libraries.
-        (folder / "CMakeCache.txt").unlink(missing_ok=True)
         command = [CMAKE, "-S", ".", "-B", folder, "-G", "Ninja"]
         command += [f"-D{name}={value}" for name, value in options.items()]
-        if subprocess.run(command, check=False).returncode:
+        if not run_cmake(command, folder):
             raise CompileError(NO_COMPILER.format(python=sys.version.split()[0]))
+
+
+def run_cmake(command: list[str | Path], folder: Path) -> bool:
+    """Configures `folder`, if need be with ccache turned off. Returns whether that has worked."""
+    # Without its cache, CMake looks again at CXX, LDFLAGS and the installed libraries.
+    (folder / "CMakeCache.txt").unlink(missing_ok=True)
+    if subprocess.run(command, check=False).returncode == 0:
+        return True
+    if "CCACHE_DISABLE" in os.environ or not shutil.which("ccache"):
+        return False
+    # The compiler itself may be a link to ccache, and then CMake fails before it can probe ccache.
+    print("CMake has failed; trying again with CCACHE_DISABLE=1", file=sys.stderr, flush=True)
+    os.environ["CCACHE_DISABLE"] = "1"  # Ninja inherits it too.
+    return run_cmake(command, folder)
 
 
 def jobs_wanted() -> int | None:

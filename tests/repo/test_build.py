@@ -107,6 +107,23 @@ def test_ccache_is_used_only_if_it_works(tmp_path, works):
     assert ("denied" in done.stderr) != works
 
 
+@pytest.mark.parametrize(("works_without_ccache", "attempts"), [(True, 2), (False, 2), (None, 1)])
+def test_a_broken_ccache_that_poses_as_the_compiler_is_turned_off(
+    setup_py, monkeypatch, tmp_path, works_without_ccache, attempts
+):
+    """With None, this host has no ccache to blame."""
+
+    def cmake(*_, **__):
+        works = works_without_ccache and "CCACHE_DISABLE" in os.environ
+        return SimpleNamespace(returncode=int(not works))
+
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(shutil, "which", lambda _: works_without_ccache is not None)
+    monkeypatch.setattr(subprocess, "run", run := mock.Mock(side_effect=cmake))
+    assert setup_py.run_cmake(["cmake"], tmp_path) == bool(works_without_ccache)
+    assert run.call_count == attempts
+
+
 def test_an_old_cpp_library_gives_an_error_with_the_remedy(tmp_path):
     (package := tmp_path / "kvstore").mkdir()
     shutil.copy(kvstore.__file__, package)
