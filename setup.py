@@ -160,7 +160,8 @@ def jobs_that_fit(root: Path) -> int:
         ]
         if len(quota) == 2:
             limits.append(math.ceil(quota[0] / quota[1]))
-        for most in numbers(group / "memory.max") or numbers(group / "memory.limit_in_bytes"):
+        ceilings = numbers(group / "memory.max") + numbers(group / "memory.high")
+        for most in ceilings or numbers(group / "memory.limit_in_bytes"):
             # The page cache does not count as used, because the kernel gives it up.
             stat = group / "memory.stat"
             used = numbers(stat, "anon") + numbers(stat, "shmem")

@@ -62,6 +62,7 @@ def test_a_bad_number_of_jobs_is_refused_by_name(setup_py, monkeypatch, value):
         (99, {"pod/job/cpu.max": "max 100000", "pod/job/memory.max": "max"}, 16),
         (99, {"pod/job/cpu.max": "800000 100000", "pod/cpu.max": "250000 100000"}, 3),
         (99, {"memory.max": 9 * GIB, "memory.stat": f"anon {4 * GIB}\nfile {5 * GIB}"}, 2),
+        (99, {"pod/memory.max": "max", "pod/memory.high": 5 * GIB}, 2),
         (99, {"cpu,cpuacct/cpu.cfs_quota_us": -1, "cpu,cpuacct/cpu.cfs_period_us": 100}, 16),
         (99, {"cpu,cpuacct/cpu.cfs_quota_us": 200, "cpu,cpuacct/cpu.cfs_period_us": 100}, 2),
         (99, {"memory/memory.limit_in_bytes": 8 * GIB, "memory/memory.stat": "total_rss 1"}, 3),
