@@ -21,8 +21,11 @@ runpy.run_module("kvstore", run_name="__main__")
 
 def is_page(path: Path) -> bool:
     """Returns whether `path` is Markdown, or any other text that a JSON report must not replace."""
-    start = path.read_bytes().lstrip()[:1] if path.is_file() else b""
-    return path.suffix == ".md" or start not in (b"", b"{")
+    content = path.read_bytes().strip() if path.is_file() else b""
+    try:
+        return path.suffix == ".md" or not isinstance(json.loads(content or b"{}"), dict)
+    except ValueError:
+        return True
 
 
 def read_flags() -> tuple[Path, list[str]]:

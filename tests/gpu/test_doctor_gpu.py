@@ -72,12 +72,13 @@ def test_two_sound_gpus_get_a_report_without_secrets_and_the_benchmark_writes_it
 def test_the_benchmark_takes_its_released_flags_and_overwrites_no_page(tmp_path, name):
     """`--report` named a page in release 0.4.0, and the doctor's JSON in 0.5.0."""
     is_page = name != "report.json"
-    (file := tmp_path / name).write_text("My notes.\n" if is_page else "{}")
+    before = "{% raw %}My notes.\n" if is_page else "{}"
+    (file := tmp_path / name).write_text(before)
     flags = ("--mib=64", "--ucx", "--optimize=-O2", "--dram=16MiB", "--report", file)
     done = run(BENCH, *flags, FAKE_CUDA_PLANT="full")
     assert (done.returncode, done.stderr.count("has no effect")) == (1, 3), done.stderr
     assert (f"{file} is as it was" in done.stderr) == is_page
-    assert file.read_text() == "My notes.\n" if is_page else "findings" in file.read_text()
+    assert file.read_text() == before if is_page else "findings" in file.read_text()
 
 
 @pytest.mark.slow
