@@ -62,6 +62,7 @@ def test_a_bad_number_of_jobs_is_refused_by_name(setup_py, monkeypatch, value):
         (99, {"pod/job/cpu.max": "max 100000", "pod/job/memory.max": "max"}, 16),
         (99, {"pod/job/cpu.max": "800000 100000", "pod/cpu.max": "250000 100000"}, 3),
         (99, {"memory.max": 9 * GIB, "memory.stat": f"anon {4 * GIB}\nfile {5 * GIB}"}, 2),
+        (99, {"pod/memory.max": "max", "pod/memory.high": 5 * GIB}, 2),
         (99, {"cpu,cpuacct/cpu.cfs_quota_us": -1, "cpu,cpuacct/cpu.cfs_period_us": 100}, 16),
         (99, {"cpu,cpuacct/cpu.cfs_quota_us": 200, "cpu,cpuacct/cpu.cfs_period_us": 100}, 2),
         (99, {"memory/memory.limit_in_bytes": 8 * GIB, "memory/memory.stat": "total_rss 1"}, 3),
@@ -105,6 +106,23 @@ def test_ccache_is_used_only_if_it_works(tmp_path, works):
     rules = "".join(each.read_text() for each in (tmp_path / "build").rglob("*.ninja"))
     assert (f"= {ccache}" in rules) == works
     assert ("denied" in done.stderr) != works
+
+
+@pytest.mark.parametrize(("works_without_ccache", "attempts"), [(True, 2), (False, 2), (None, 1)])
+def test_a_broken_ccache_that_poses_as_the_compiler_is_turned_off(
+    setup_py, monkeypatch, tmp_path, works_without_ccache, attempts
+):
+    """With None, this host has no ccache to blame."""
+
+    def cmake(*_, **__):
+        works = works_without_ccache and "CCACHE_DISABLE" in os.environ
+        return SimpleNamespace(returncode=int(not works))
+
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(shutil, "which", lambda _: works_without_ccache is not None)
+    monkeypatch.setattr(subprocess, "run", run := mock.Mock(side_effect=cmake))
+    assert setup_py.run_cmake(["cmake"], tmp_path) == bool(works_without_ccache)
+    assert run.call_count == attempts
 
 
 def test_an_old_cpp_library_gives_an_error_with_the_remedy(tmp_path):
