@@ -218,7 +218,7 @@ def _signature(function: Any) -> str:
 def _text(value: Any) -> Iterator[str]:
     """Its docstring as Markdown. A line that begins with `name: ` begins an item of a list."""
     for paragraph in (inspect.getdoc(value) or "").split("\n\n"):
-        for part in filter(None, re.split(r"\n(?=Raises |`?\w+`?(?:, \w+)*: )", paragraph)):
+        for part in filter(None, re.split(r"\n(?=Raises |- |`?\w+`?(?:, \w+)*: )", paragraph)):
             text = re.sub(r"docs/([\w-]+\.md)", r"[\1](\1)", " ".join(part.split()))
             yield from ("", re.sub(r"^`?([a-z_]+(?:, \w+)*)`?: ", r"- `\1`: ", text))
 

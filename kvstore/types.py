@@ -215,7 +215,7 @@ class Usage:
     ssd_bytes: int  # `ssd_bytes` is the size of the blocks now on SSD, without padding.
     ssd_blocks: int  # `ssd_blocks` is the number of blocks now on SSD.
     ssd_admitted_bytes: int  # `ssd_admitted_bytes` counts bytes written to SSD, without padding.
-    ssd_written_bytes: int  # `ssd_written_bytes` is `ssd_admitted_bytes` plus padding to 4 KiB.
+    ssd_written_bytes: int  # This field counts all writes to SSD, with padding and compaction.
     ssd_read_bytes: int  # `ssd_read_bytes` counts the bytes read from SSD.
     ssd_passed_over: int  # This field counts blocks that were dropped because the SSD was too busy.
     ssd_refused: int  # This field counts blocks rejected by the SSD's limits or admission policy.
