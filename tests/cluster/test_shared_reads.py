@@ -25,12 +25,12 @@ KV_BYTES = BLOCKS * BLOCK_BYTES
 class Hosts(Pool):
     """A cluster with a node on the test's own host, and one on another host."""
 
-    def __init__(self, folder, near_mib=64):
+    def __init__(self, folder, near_mib=64, **near):
         super().__init__(folder)
         self._page = f"127.0.0.1:{free_port()}"
         self.far = self.node("far", 64, metrics=self._page)
         os.unlink(self.far.path)  # The simulated host shares this folder.
-        self.near = self.node("", near_mib) if near_mib else None
+        self.near = self.node("", near_mib, **near) if near_mib else None
 
     def rank(self, **options):
         return self.store(**{"transport": "auto", "timeout_s": 60, **options})
@@ -51,8 +51,8 @@ LATENT = KVGroup("latent", block_bytes=BLOCK_BYTES)
 
 
 @pytest.fixture
-def hosts(tmp_path):
-    with Hosts(tmp_path) as made:
+def hosts(tmp_path, request):
+    with Hosts(tmp_path, **getattr(request, "param", {})) as made:
         put(made.store(), 1, BLOCKS, node=made.far.address)
         yield made
 
@@ -174,6 +174,8 @@ def test_a_rank_reads_alone_if_its_hosts_node_dies_while_blocks_arrive_there(tmp
             assert result.result().ok
 
 
+# Repeated loads would otherwise leave hot replicas on the near node, which outlive the far one.
+@pytest.mark.parametrize("hosts", [{"hot_fraction": 0}], indirect=True, ids=["no hot replicas"])
 def test_no_rank_gets_a_wrong_byte_if_the_far_node_dies_during_the_load(hosts):
     stores = [hosts.rank() for _ in range(4)]
     loaded = threading.Semaphore(0)
@@ -185,7 +187,7 @@ def test_no_rank_gets_a_wrong_byte_if_the_far_node_dies_during_the_load(hosts):
     with ThreadPoolExecutor(len(stores)) as threads:
         results = [threads.submit(load_until_it_fails, rank) for rank in range(len(stores))]
         try:
-            assert all(loaded.acquire(timeout=60) for _ in range(8))
+            assert all(loaded.acquire(timeout=60) for _ in range(40))
         finally:
             hosts.far.kill()
         for result in results:
