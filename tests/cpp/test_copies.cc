@@ -72,7 +72,7 @@ TEST_CASE("a copy that arrives after its name was put again is dropped") {
   cluster.run(kSecond);
   Replicas& third = cluster.node(2).blocks().replicas;
   const SlotId slot = third.reserve(lent[0].about, asked_at).value().slot;
-  REQUIRE(third.commit(lent[0].about, slot, false, asked_at, 0) == Status::kOk);
+  REQUIRE(third.commit(lent[0].about, slot, wire::CopyReason::kRepair, asked_at, 0) == Status::kOk);
   CHECK(cluster.replicas(1) == 2);
   cluster.run(kSecond);
   CHECK(cluster.replicas(1) == 1);
