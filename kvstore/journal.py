@@ -119,7 +119,7 @@ class Journal:
         if not self._over and (lost := self._node.ssd_save(int(max(CLOSE_S, timeout_s) * 1e9))):
             self._warn(
                 f"{lost} pinned blocks are lost: the SSD tier had no time, room or write budget, "
-                "or a disk has failed"
+                "or a disk was off"
             )
         self._stop()
 

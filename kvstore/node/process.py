@@ -19,7 +19,7 @@ import stat
 import threading
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, TextIO
 
@@ -59,6 +59,7 @@ EXIT_CUT_SHORT: Final = 1
 STDIN: Final = 0
 NOTICES_POLL_MS: Final = 500
 _CONNECTIONS_FEW: Final = 1024
+_SSD_IS_OFF: Final = "the SSD tier cannot save memory while it has failed or waits for a master"
 _Drain = Literal["final", "restart"]
 
 
@@ -127,7 +128,7 @@ def run_node(
         holder = holder if holder and stays and _holder_responds(holder, options, log) else None
         if holder:
             node.begin_keeping_pool()
-        _log_stopping(reason, options, log, keeps_pool=bool(holder), has_ssd=journal is not None)
+        _log_stopping(reason, node, options, log, keeps_pool=bool(holder))
         drain: _Drain = "final" if reason == "SIGINT" else "restart"
         drains = holder is None and not outdated
         in_time = _stop(server, journal, log, signals, options, path, drain if drains else None)
@@ -196,12 +197,17 @@ def _join_masters(server: _core.Server, token: Token, options: NodeOptions) -> N
 
 
 def _log_stopping(
-    reason: str, options: NodeOptions, log: Log, *, keeps_pool: bool, has_ssd: bool
+    reason: str, node: _core.Node, options: NodeOptions, log: Log, *, keeps_pool: bool
 ) -> None:
-    then = {"then": "memory is written to the SSD"} if has_ssd else {}
+    level, fields = "info", {"reason": reason, "within_s": options.stop_s}
     if keeps_pool:
-        then = {"then": "the pool is kept for the next process"}
-    log.write("info", "stopping", {"reason": reason, "within_s": options.stop_s, **then})
+        fields["then"] = "the pool is kept for the next process"
+    elif options.memory.ssd_folders:
+        with closing(_core.Store(node, OWN_NAMESPACE, 1)) as store:
+            is_on = store.usage()["ssd_on"]
+        level = "info" if is_on else "warning"
+        fields["then"] = "memory is written to the SSD" if is_on else _SSD_IS_OFF
+    log.write(level, "stopping", fields)
 
 
 def _log_stopped(server: _core.Server, log: Log, *, in_time: bool) -> None:

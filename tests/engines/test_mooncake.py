@@ -221,10 +221,6 @@ def test_a_removal_by_regex_fails_while_a_node_may_return_with_a_match(tmp_path,
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "2")
     with Pool(tmp_path, "--state", str(tmp_path / "state")) as pool:
         holder = pool.node("", ssd=tmp_path / "ssd", ssd_capacity=128 * MIB)
-        with pool.store(holder.address) as probe:
-            until(
-                lambda: probe.usage().ssd_on
-            )  # A disk is off until the master has vouched for it.
         with client(holder.address) as direct:
             assert direct.put_batch(["old", "other"], [b"1", b"2"]) == 0
         pool.restart(holder)  # The stop writes the objects to the SSD.

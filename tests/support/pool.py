@@ -40,7 +40,7 @@ class Pool(ExitStack):
         self.callback(self.master.kill)
 
     def node(self, host: str, mib: int = 16, **options) -> NodeProcess:
-        """Starts a node, and waits until it has joined and reported to the master."""
+        """Starts a node, and waits until it has reported to the master and may use its disks."""
         node = NodeProcess(
             self.folder,
             master=self.master.address,
@@ -51,6 +51,10 @@ class Pool(ExitStack):
         self.callback(node.kill)
         address = options.get("advertise", node.address).partition(",")[0]
         until(lambda: self.states().get(address, {}).get("eviction_age_s") is not None)
+        if "ssd" in options:
+            token = self.token.decode() or None
+            with kvstore.connect(node.address, SPEC, transport="tcp", token=token) as probe:
+                until(lambda: (usage := probe.usage()).ssd_on or usage.ssd_disks_off)
         return node
 
     def holder(self) -> str:
