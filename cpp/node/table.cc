@@ -41,11 +41,11 @@ Status BlockTable::commit(Committing block, Origin origin) {
   return status;
 }
 
-bool BlockTable::restore_kept(Committing block, EntryRef* lease) {
+Status BlockTable::restore_kept(Committing block, EntryRef* lease) {
   try {
-    return insert(block, Origin::kRestart, lease) == Status::kOk;
+    return insert(block, Origin::kRestart, lease);
   } catch (const std::bad_alloc&) {
-    return false;
+    return Status::kOutOfSpace;
   }
 }
 
@@ -91,22 +91,30 @@ Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Comm
     // The table has a block with this key from before the namespace was cleared. Replace it.
     drop(stripe, id, Reason::kCleared);
   }
+  const auto is_equal = [&](const TierBlock& copy) {
+    const uint64_t part_bytes = namespaces_.part_bytes(block.part_size);
+    return copy.record.checksums == summarize(block.parts, part_bytes, block.length);
+  };
   auto in_tier = tier_index_.find(stripe, name);
   // A block that is restored after a restart, or that is about to be pinned, belongs in DRAM even if
   // the SSD has its key. A client may have stored different data there, so compare the checksums.
   if ((origin == Origin::kRestart || block.pins) && in_tier) {
     const auto copy = tier_index_.tier()->find(*in_tier);
-    const uint64_t part_bytes = namespaces_.part_bytes(block.part_size);
-    if (copy && copy->record.checksums == summarize(block.parts, part_bytes, block.length)) {
+    if (copy && is_equal(*copy)) {
       block.from = in_tier;
     } else if (block.pins && block.text.empty()) {
       in_tier.reset();  // Two engines' KV for one hash is equally good, so the pinned one stays.
     }
   }
   if (in_tier != block.from) return in_tier && !block.from ? Status::kExists : Status::kMiss;
-  // An offline disk may hold an older block with this key. Erase that copy now, so that it does not
-  // reappear when the disk comes back online.
-  if (!in_tier) tier_index_.erase(stripe, name);
+  const auto ref = in_tier ? std::nullopt : tier_index_.find(stripe, name, Tier::Held::kOffline);
+  if (!ref) return Status::kOk;
+  // An offline disk holds an older block with this key. Erase that copy now, so that it does not
+  // reappear when the disk comes back online. But a copy that is as good as the new block stays if
+  // it carries a pin from the last shutdown, which the disk has yet to restore.
+  const auto copy = tier_index_.tier()->find(*ref);
+  if (!copy || !copy->record.kept || (!block.text.empty() && !is_equal(*copy)))
+    tier_index_.erase(stripe, name);
   return Status::kOk;
 }
 

@@ -94,7 +94,7 @@ class BlockTable {
   Status commit(Committing block, Origin origin);
   // Commits a block that survived a restart in DRAM, and optionally leases it. Unlike commit(),
   // this does not free the block's slot on failure.
-  bool restore_kept(Committing block, EntryRef* lease);
+  Status restore_kept(Committing block, EntryRef* lease);
   void abort(SlotId slot) { pool_.free(slot); }
 
   TierKind tier_of(const BlockName& name) const;

@@ -98,16 +98,16 @@ void WarmRestart::note_removal_of_all(const Namespace& space) {
   for (auto& [own, known] : namespaces_) own = own == &space ? nullptr : own;
 }
 
-bool WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size,
-                             EntryRef* lease) {
-  if (block.name_space >= namespaces_.size()) return false;
+Status WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size,
+                               EntryRef* lease) {
+  if (block.name_space >= namespaces_.size()) return Status::kMiss;
   const auto& [space, known] = namespaces_[block.name_space];
-  if (space == nullptr) return false;
+  if (space == nullptr) return Status::kMiss;
   const uint64_t fingerprint = blocks_.stripes.name(block.key, *space).fingerprint();
   const auto newer = put_elsewhere_.find(fingerprint);
   if (removed_.contains(fingerprint) ||
       (newer != put_elsewhere_.end() && newer->second != content_id_of(block.parts)))
-    return false;
+    return Status::kMiss;
   return blocks_.table.restore_kept({.key = block.key,
                                      .space = space,
                                      .version = known.version,
@@ -152,23 +152,25 @@ void WarmRestart::settle_lane(const Lane& lane, bool commits) {
   std::optional<PartSizeId> part_size;
   for (auto [cursor, slot] : lane) {
     const auto held = holds_.find(slot);
-    bool kept = false;
+    Status status = Status::kMiss;
     try {
       if (commits && cursor.next(&block)) {
         if (std::exchange(part_bytes, block.part_bytes) != block.part_bytes || !part_size)
           part_size = blocks_.namespaces.part_size(part_bytes);
         EntryRef* const lease = held == holds_.end() ? nullptr : &held->second.lease;
-        kept = part_size && commit_one(block, slot, *part_size, lease);
+        if (part_size) status = commit_one(block, slot, *part_size, lease);
       }
-      if (kept && (block.flags & ManifestBlock::kKept) != 0) {
+      // A block that was put again while the pool waited for a master takes over the old pins.
+      const bool is_held = status == Status::kOk || status == Status::kExists;
+      if (is_held && (block.flags & ManifestBlock::kKept) != 0) {
         const Namespace& space = *namespaces_[block.name_space].first;
         blocks_.table.free_pin_quota(block.key, space, true);
         blocks_.table.keep(block.key, space, true, true);
       }
-      if (kept) restore_soft_pin(block);
+      if (is_held) restore_soft_pin(block);
     } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the block or pin is lost.
     }
-    if (!kept && held == holds_.end()) pool_.free(slot);
+    if (status != Status::kOk && held == holds_.end()) pool_.free(slot);
   }
 }
 

@@ -35,6 +35,29 @@ def cluster(request, tmp_path, set_timing):
 # ---- pins
 
 
+@pytest.mark.parametrize("way", ["ssd", "kept pool", "ssd and a stop"])
+def test_a_put_keeps_the_old_pin_that_its_node_has_yet_to_restore(cluster, way):
+    node = cluster.node("a", ssd=way != "kept pool", kept=way == "kept pool")
+    store = cluster.store(node.address)
+    put(store, 1)
+    assert store.pin(keys_of(store, 1), keep=True) == CHAIN_BLOCKS
+    assert node.stop() == 0
+    cluster.masters[0].kill()
+    node.start()
+    put(cluster.store(node.address, token=SECRET.decode()), 1)
+    if way == "ssd and a stop":
+        assert "cannot save memory" not in node.log()
+        assert node.stop() == 0
+        assert "cannot save memory" in node.log()
+        node.start()
+    cluster.masters[0].start()
+    cluster.wait_for(node)
+    store = cluster.store(node.address)
+    until(lambda: sum(block.kept for block in store.list()) == CHAIN_BLOCKS)
+    assert read(store, 1) == CHAIN_BLOCKS
+    store.audit()
+
+
 def pinned_at(cluster, node):
     return cluster.store(node.address).usage().pinned_blocks
 
