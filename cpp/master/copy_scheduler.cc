@@ -468,6 +468,8 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
     const UnderReplicatedBlock& block = some[i];
     Replicas& replicas = all[i];
     if (!replicas.has(source)) continue;
+    if (block.kept && block.reason == CopyReason::kDrain && !replicas.can_take_pin())
+      replicas.count = std::min(replicas.count, size_t{block.replicas} - 1);
     const bool is_short = count_under_replicated(source, block, replicas);
     for (Member* const coming : orders_.destinations_of(block.key)) {
       // The block is already being copied to another node. That copy may still fail, so a drain

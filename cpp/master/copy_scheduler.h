@@ -86,6 +86,8 @@ class CopyScheduler {
     // failed or draining nodes are not.
     size_t count = 0;
     bool has(const Member& member) const { return std::ranges::count(holders, &member) > 0; }
+    // A replica on a restarting or silent node may lack the pin, and that node takes no orders.
+    bool can_take_pin() const { return std::ranges::any_of(holders, &Member::is_destination); }
   };
   struct Counted {
     NodeNumber owner = 0;

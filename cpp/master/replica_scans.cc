@@ -93,7 +93,8 @@ void CopyScheduler::take_candidates(Member& member, const wire::CopyDelta& delta
     if (pass == Pass::kDrainCount) instructions->elsewhere.push_back(elsewhere > 0 ? 1 : 0);
     // Skip a block that the node has dropped since the scan began.
     if (!all[i].has(member)) continue;
-    const size_t others = pass == Pass::kDryRun ? static_cast<size_t>(elsewhere) : all[i].count;
+    const size_t lasting = candidate.kept && !all[i].can_take_pin() ? 0 : all[i].count;
+    const size_t others = pass == Pass::kDryRun ? static_cast<size_t>(elsewhere) : lasting;
     ++count.blocks;
     if (others >= candidate.replicas) {
       count.young +=

@@ -115,7 +115,14 @@ Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos n
   }
   // Skip the block if no space is expected soon. Check this a second time, because reserve() may
   // have just started moving blocks to SSD.
-  if (!later && !room_comes()) return {};
+  if (!later && !room_comes()) {
+    // The master counts this node's unpinned replica, so a drain must hear that the pin is missing.
+    if (block.kept && pull.order.reason == wire::CopyReason::kDrain) {
+      const Namespace* const space = node_.blocks().namespaces.find(block.digest);
+      pull.needs_retry |= space != nullptr && node_.blocks().table.holds(block.key, *space);
+    }
+    return {};
+  }
   if (now <= pull.asked_at + timing.copies.pull_room) return {std::nullopt, true};
   pull.needs_retry = true;
   return {};

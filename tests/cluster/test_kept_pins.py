@@ -120,6 +120,31 @@ def test_a_drain_hands_the_pin_to_a_node_with_other_bytes_on_its_ssd(cluster):
     assert pinned_at(cluster, staying) == CHAIN_BLOCKS
 
 
+def test_a_drain_fails_while_the_other_replica_cannot_leave_its_ssd(cluster):
+    leaving, staying = cluster.node("a"), cluster.node("b", ssd=True)
+    store, other = cluster.store(leaving.address), cluster.store(staying.address)
+    put(store, 16), put(other, 16)
+    assert store.pin(keys_of(store, 16), keep=True) == CHAIN_BLOCKS
+    for chain in range(16):  # These pins fill the other node's DRAM.
+        put(other, chain)
+        assert other.pin(keys_of(other, chain), keep=True) == CHAIN_BLOCKS
+    catch_up(cluster)
+    done = cluster.run("drain", leaving.address)
+    assert done.returncode == 2
+    assert "no room for its pinned blocks" in done.stderr
+
+
+def test_a_drain_entrusts_no_pin_to_a_restarting_node(cluster):
+    leaving, restarting, third = cluster.node("a"), cluster.node("b", kept=True), cluster.node("c")
+    store = cluster.store(leaving.address)
+    put(store, 1), put(cluster.store(restarting.address), 1)
+    assert store.pin(keys_of(store, 1), keep=True) == CHAIN_BLOCKS
+    catch_up(cluster)
+    assert restarting.stop() == 0
+    assert cluster.run("drain", leaving.address).returncode == 0
+    assert pinned_at(cluster, third) == CHAIN_BLOCKS
+
+
 def test_ending_timed_pins_names_a_node_that_the_master_has_not_heard(cluster):
     frozen, running = cluster.node("a"), cluster.node("b")
     for node in (frozen, running):
