@@ -277,6 +277,7 @@ void SsdTier::restore_pins() {
     restored.push_back(ref);
     return true;
   });
+  uint64_t lost = 0;
   for (const auto& [space, keys] : by_space) {
     for (KeySpan left = keys; !left.empty();) {
       if (stopping_.load()) return;
@@ -284,9 +285,10 @@ void SsdTier::restore_pins() {
       left = left.subspan(some.size());
       const CallLimits limits{later(monotonic_now(), kJournalTimeout), &stopping_};
       const auto promoted = promoter_->promote(some, *space, false, limits);
-      for (const BlockKey& key : some) blocks_->table.keep(key, *space, true, true);
+      for (const BlockKey& key : some) lost += blocks_->table.keep(key, *space, true, true) ? 0 : 1;
     }
   }
+  warn_of_unrestored_pins(lost);
   for (const TierRef ref : restored) disk_of(ref).set_kept(to_disk(ref), false);
   for (size_t disk = 0; !restored.empty() && disk < disks_->size(); ++disk)
     disks_->disk(disk).journal_changed_metadata();

@@ -4,6 +4,7 @@
 
 #include "eviction/quotas.h"
 #include "values/crc32c.h"
+#include "values/notices.h"
 
 namespace kvstore {
 namespace {
@@ -419,6 +420,13 @@ bool BlockTable::keep(const BlockKey& key, const Namespace& space, bool kept, bo
   if (!entry.pinned()) quotas_.count_pin(stripe, id, space, -1);
   become_idle(stripe, id);
   return true;
+}
+
+void warn_of_unrestored_pins(uint64_t count) {
+  if (count == 0) return;
+  add_notice("warning", std::to_string(count) +
+                            " pins from before the restart are lost: they exceed --pin-fraction, "
+                            "or their blocks could not be loaded into DRAM");
 }
 
 // Records the unpin in `tombstones_`. The block's hash is inverted there, so that the record is not

@@ -268,4 +268,7 @@ class BlockTable {
   BlockCounters counters_;
 };
 
+// Warns that a restart could not restore `count` persistent pins, unless that count is zero.
+void warn_of_unrestored_pins(uint64_t count);
+
 }  // namespace kvstore

@@ -165,7 +165,7 @@ void WarmRestart::settle_lane(const Lane& lane, bool commits) {
       if (is_held && (block.flags & ManifestBlock::kKept) != 0) {
         const Namespace& space = *namespaces_[block.name_space].first;
         blocks_.table.free_pin_quota(block.key, space, true);
-        blocks_.table.keep(block.key, space, true, true);
+        if (!blocks_.table.keep(block.key, space, true, true)) lost_pins_.fetch_add(1);
       }
       if (is_held) restore_soft_pin(block);
     } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the block or pin is lost.
@@ -184,6 +184,7 @@ uint64_t WarmRestart::settle(bool commits) {
     std::this_thread::yield();
     lock.lock();
   }
+  warn_of_unrestored_pins(lost_pins_.exchange(0));
   pending_.store(false);
   manifest_.reset();
   namespaces_ = {};

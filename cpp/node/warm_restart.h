@@ -81,6 +81,7 @@ class WarmRestart {
   Blocks& blocks_;
   Copier& copier_;
   std::atomic<bool> pending_{false};
+  std::atomic<uint64_t> lost_pins_{0};
   Nanos kept_at_ = 0;         // Only take_slots() sets it.
   mutable std::mutex mutex_;  // Guards the members below. Take it before any block table lock.
   std::unique_ptr<Manifest> manifest_;

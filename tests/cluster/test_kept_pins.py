@@ -145,6 +145,20 @@ def test_a_drain_entrusts_no_pin_to_a_restarting_node(cluster):
     assert pinned_at(cluster, third) == CHAIN_BLOCKS
 
 
+@pytest.mark.parametrize("way", ["ssd", "kept"])
+def test_a_restart_warns_of_the_pins_beyond_a_lower_pin_fraction(cluster, way):
+    node = cluster.node("a", **{way: True})
+    store = cluster.store(node.address)
+    for chain in range(3):
+        put(store, chain)
+        assert store.pin(keys_of(store, chain), keep=True) == CHAIN_BLOCKS
+    assert node.stop() == 0
+    node._options["pin_fraction"] = 1 / 16
+    cluster.start(node)
+    until(lambda: f"{2 * CHAIN_BLOCKS} pins from before the restart are lost" in node.log())
+    assert pinned_at(cluster, node) == CHAIN_BLOCKS
+
+
 def test_ending_timed_pins_names_a_node_that_the_master_has_not_heard(cluster):
     frozen, running = cluster.node("a"), cluster.node("b")
     for node in (frozen, running):
