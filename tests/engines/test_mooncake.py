@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -216,10 +217,12 @@ def test_an_upsert_beyond_the_pin_quota_costs_only_the_objects_that_do_not_fit(t
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("away", ["paused", "killed"])
+@pytest.mark.parametrize("away", ["paused", "killed", "killed unnoticed"])
 def test_a_removal_by_regex_fails_while_a_node_may_return_with_a_match(tmp_path, monkeypatch, away):
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "2")
-    with Pool(tmp_path, "--state", str(tmp_path / "state")) as pool:
+    is_noticed = away != "killed unnoticed"
+    flags = () if is_noticed else ("--suspect-s", "100")
+    with Pool(tmp_path, "--state", str(tmp_path / "state"), *flags) as pool:
         holder = pool.node("", ssd=tmp_path / "ssd", ssd_capacity=128 * MIB)
         with pool.store(holder.address) as probe:
             until(
@@ -232,9 +235,27 @@ def test_a_removal_by_regex_fails_while_a_node_may_return_with_a_match(tmp_path,
         with client(pool.master.address) as store:
             until(lambda: store.get("old") == b"1")
             holder.pause() if away == "paused" else holder.kill()
-            until(lambda: pool.states()[holder.address]["suspect"])
+            until(lambda: pool.states()[holder.address]["suspect"] == is_noticed)
             assert store.remove_by_regex("^old") == -900
             holder.resume() if away == "paused" else holder.start()
+            until(lambda: store.remove_by_regex("^old") >= 0)
+            until(lambda: store.get("other") == b"2")
+            assert store.get("old") == b""
+
+
+@pytest.mark.slow
+def test_a_removal_by_regex_fails_while_a_node_without_ssd_is_absent(tmp_path, set_timing):
+    set_timing(absence=1)
+    with Pool(tmp_path, "--state", str(tmp_path / "state")) as pool:
+        holder = pool.node("")
+        with client(holder.address) as direct:
+            assert direct.put_batch(["old", "other"], [b"1", b"2"]) == 0
+        pool.node("")
+        with holder.paused():
+            until(lambda: pool.states()[holder.address]["absent"])
+            with client(pool.master.address) as store:
+                assert store.remove_by_regex("^old") == -900
+        with client(pool.master.address) as store:
             until(lambda: store.remove_by_regex("^old") >= 0)
             until(lambda: store.get("other") == b"2")
             assert store.get("old") == b""
@@ -267,6 +288,20 @@ def test_an_object_on_ssd_waits_for_the_room_that_other_reads_hold(tmp_path, mon
 
             monkeypatch.setattr(store._objects, "_lease", lease_and_end_the_other_read)
             assert size_of(store) == 6 * MIB
+
+
+def test_a_batch_of_replica_queries_waits_for_room_only_once(tmp_path, monkeypatch):
+    options = {"dram": 16 * MIB, "ssd": tmp_path / "ssd", "ssd_capacity": "128MiB"}
+    with NodeProcess(tmp_path, **options) as node, client(node.address) as store:
+        objects, cold = store._objects, ["a", "b", "c"]
+        for key in (*cold, "warm", "hot"):
+            assert store.put(key, bytes(6 * MIB)) == 0
+            assert objects.store.settle()
+        assert objects.store.pin(["warm", "hot"]) == 2
+        deadline = Mock(side_effect=lambda: time.monotonic() + 0.05)
+        monkeypatch.setattr(objects, "_deadline", deadline)
+        assert list(store.batch_get_replica_desc([*cold, "hot"])) == ["hot"]
+        assert deadline.call_count == 1
 
 
 def test_a_batch_is_one_call_of_the_store(node, monkeypatch):

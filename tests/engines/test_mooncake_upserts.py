@@ -306,6 +306,18 @@ def test_new_keys_cost_no_removal(cluster, monkeypatch):
         until(costs_none, 30)
 
 
+def test_a_tenants_token_is_enough_to_remove_by_regex_beside_an_ssd(tmp_path, monkeypatch):
+    token = write_private(tmp_path / "token", secret := "a secret of some length")
+    own = write_private(tmp_path / "own", tenant_token(secret.encode(), "a").decode())
+    monkeypatch.setenv("KVSTORE_TOKEN_FILE", str(own))
+    with Pool(tmp_path, "--token-file", str(token), token=secret.encode()) as pool:
+        pool.node("", token_file=token, ssd=tmp_path / "ssd", ssd_capacity="128MiB")
+        with client(pool.master.address, tenant_id="a") as store:
+            assert store.put("key", b"1") == 0
+            until(lambda: store.remove_by_regex("key") >= 0)
+            assert store.get("key") == b""
+
+
 def test_a_tenants_token_is_enough_for_upserts(tmp_path, monkeypatch):
     token = write_private(tmp_path / "token", secret := "a secret of some length")
     own = write_private(tmp_path / "own", tenant_token(secret.encode(), "a").decode())

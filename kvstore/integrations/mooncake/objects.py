@@ -16,6 +16,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
 import numpy as np
@@ -489,13 +490,17 @@ class Objects:
         except KvstoreError as error:
             return self._code_of(error)
 
-    def replicas(self, key: Key) -> list[ReplicaDescriptor]:
-        """Returns the object's replicas, or an empty list if the object is not found."""
+    def replicas(self, keys: Sequence[Key]) -> list[list[ReplicaDescriptor]]:
+        """Returns each object's replicas, or an empty list if the object is not found."""
+        deadline = self._deadline()
+        return [self._replicas_of(key, deadline) for key in keys]
+
+    def _replicas_of(self, key: Key, deadline: float) -> list[ReplicaDescriptor]:
         names = names_of([key])
         try:
             if not (match := self._match(names)).blocks:
                 return []
-            with self._lease_when_room(names, self._deadline()) as hit:
+            with self._lease_when_room(names, deadline) as hit:
                 places = [Descriptor(size, node) for size in hit.lengths for node in match.by_node]
         except KvstoreError as error:
             self._code_of(error)
@@ -600,15 +605,27 @@ class Objects:
         native.check_nodes()
         address, token = self._connection.address, parse_token(self._connection.options.token)
         nodes, _ = _core.nodes_at(address, token, self.store._timeout_ns(None))
-        return {node["address"] for node in nodes if _hides_objects(node)}
+        return {node["address"] for node in nodes if self._hides_objects(node)}
 
+    def _hides_objects(self, node: dict[str, Any]) -> bool:
+        """Returns whether a node, as the master describes it, may have unlisted objects."""
+        # An absent node may be only cut off, and still have its DRAM. A restarted node's disk is
+        # "off" until the node has applied the removals that it missed.
+        if node["absent"] or node["restarting"] or node["disk"] == "off" or node["disks_off"]:
+            return True
+        if node["disk"] == "none":
+            return False
+        # The master notices a crash only after seconds, so ask the node itself.
+        return bool(node["suspect"]) or not self._is_up(node)
 
-def _hides_objects(node: dict[str, Any]) -> bool:
-    """Returns whether a node, as the master describes it, may have objects that it cannot list."""
-    # A restarted node's disk is also "off" until the node has applied the removals that it missed.
-    if node["restarting"] or node["disk"] == "off" or node["disks_off"]:
+    def _is_up(self, node: dict[str, Any]) -> bool:
+        direct = replace(self._connection, address=",".join(node["paths"]) or node["reached_at"])
+        try:
+            with direct.connect(self.store.spec, transport="tcp", connections=1) as store:
+                store.usage()
+        except NodeUnavailable:
+            return False
         return True
-    return node["disk"] == "on" and bool(node["absent"] or node["suspect"])
 
 
 def _failing(names: list[Key], call: Callable[[list[Key]], int]) -> list[Key]:

@@ -379,10 +379,13 @@ class MooncakeDistributedStore:
         return self._ranges.end_gets(keys) if self._ranges else INVALID
 
     def get_replica_desc(self, key: Key) -> list[ReplicaDescriptor]:
-        return self._objects.replicas(key) if self._objects else []
+        return self._objects.replicas([key])[0] if self._objects else []
 
     def batch_get_replica_desc(self, keys: Sequence[Key]) -> dict[Key, list[ReplicaDescriptor]]:
-        return {key: found for key in keys if (found := self.get_replica_desc(key))}
+        if self._objects is None:
+            return {}
+        pairs = zip(keys, self._objects.replicas(keys), strict=True)
+        return {key: found for key, found in pairs if found}
 
     # ---- tensors
 
