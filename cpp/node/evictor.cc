@@ -8,6 +8,8 @@ namespace {
 constexpr uint64_t kReserveBytes = uint64_t{64} << 20;
 constexpr uint64_t kReserveSlotsMax = 256;
 constexpr uint64_t kReserveShare = 16;  // Keep at most one free slot per 16 stored blocks.
+// A reserve is kept only while the unpinned blocks are at least this many times as large.
+constexpr int64_t kUnpinnedReservesMin = 8;
 // Background eviction can wait for the adaptive policy to choose victims. Meanwhile, puts use up
 // the reserve of free slots. The wait ends when only 1/4 of that reserve is left.
 constexpr uint64_t kLowReserveDivisor = 4;
@@ -15,9 +17,8 @@ constexpr uint64_t kLowReserveDivisor = 4;
 constexpr Nanos kKeptAtLeast = 1'000 * kMillisecond;
 // A tenant that has used this share of its quota evicts its own blocks, however new they are.
 constexpr double kShareAtQuota = 0.9;
-// Soft pins give way while unpinned blocks fill at most 1/16 of the pool. That share covers the reserve of
-// free slots, so refilling the reserve after a put does not evict the put's own blocks.
-constexpr auto kUnpinnedShare = static_cast<int64_t>(kReserveShare);
+// Soft pins give way while unpinned blocks fill at most 1/16 of the pool.
+constexpr int64_t kUnpinnedShare = 16;
 
 }  // namespace
 
@@ -317,7 +318,11 @@ uint64_t Evictor::reserve_for(const Shape& shape) const {
   if (reserve_blocks_ > 0) return reserve_blocks_;
   const auto blocks = static_cast<uint64_t>(std::max<int64_t>(0, victims_.num_blocks(shape)));
   const uint64_t slots = kReserveBytes / std::min(kReserveBytes, shape_bytes(shape)) + 1;
-  return std::min({slots, kReserveSlotsMax, blocks / kReserveShare});
+  const uint64_t reserve = std::min({slots, kReserveSlotsMax, blocks / kReserveShare});
+  // Where pins leave little room, a reserve would evict the newest blocks, even before their own
+  // pins arrive. Each put then makes its room itself.
+  const auto bytes = static_cast<int64_t>(reserve * shape_bytes(shape));
+  return bytes * kUnpinnedReservesMin <= table_.unpinned_bytes() ? reserve : 0;
 }
 
 uint64_t Evictor::reserve_shortfall(const Shape& shape) const {

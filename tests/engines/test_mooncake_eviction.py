@@ -19,6 +19,7 @@ pytestmark = pytest.mark.slow
 SIZE = MIB // 4
 SLOTS = 128  # Each store has room for this many objects.
 SOFT = ReplicateConfig(soft_pin_action=SoftPinAction.ENABLE)
+HARD = ReplicateConfig(with_hard_pin=True)
 
 
 @pytest.fixture(params=["node", "cluster"])
@@ -122,6 +123,23 @@ def test_the_least_used_soft_pins_give_way_to_a_put_which_then_stays(store, coun
     assert store.put_batch(keys, [value_of(key, size) for key in keys]) == 0
     assert held(store, [*soft[:2], *newer, *keys]) == [soft[0], *newer, *keys]
     assert native(store).usage().pinned_blocks > SLOTS // 3
+
+
+@pytest.mark.parametrize("config", [ReplicateConfig(), SOFT, HARD], ids=["plain", "soft", "hard"])
+def test_a_batch_keeps_all_the_room_that_pins_leave(store, config):
+    soft = fill(store, "soft", SLOTS - 12, SOFT)
+    keys = [f"new {i}" for i in range(12)]
+    assert store.put_batch(keys, list(map(value_of, keys)), config) == 0
+    assert held(store, soft + keys) == soft + keys
+
+
+def test_an_upsert_fits_into_a_pool_full_of_hard_pins(store):
+    keys = fill(store, "hard", SLOTS, HARD)
+    for key in keys[:4]:
+        assert store.upsert(key, value_of("new")) == 0
+    assert held(store, keys) == keys
+    assert store.get_batch(keys[:4]) == [value_of("new")] * 4
+    assert native(store).usage().pinned_blocks == SLOTS
 
 
 def test_scattered_soft_pins_stay_and_leave_their_frames_to_another_size(store):
