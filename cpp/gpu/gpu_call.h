@@ -4,6 +4,8 @@
 
 #include <algorithm>
 #include <atomic>
+#include <chrono>
+#include <condition_variable>
 #include <functional>
 #include <memory>
 #include <mutex>
@@ -14,6 +16,7 @@
 #include "gpu/device.h"
 #include "gpu/device_stream.h"
 #include "gpu/pool_pin.h"
+#include "values/interrupt.h"
 #include "values/status.h"
 
 namespace kvstore {
@@ -42,6 +45,9 @@ class GpuCall {
   // REQUIRES: the GPU's context is current.
   bool await_engine() {
     if (engine_wait_ == nullptr || engine_done_.load()) return true;
+    const PollingTurn turn(*this);
+    if (engine_done_.load()) return true;
+    if (failed()) return false;
     std::string error;
     bool waited = false;
     const Status status = engine_wait_(&waited, &error);
@@ -69,13 +75,41 @@ class GpuCall {
   bool failed() const { return gave_up() != Status::kOk || !error().empty(); }
 
  private:
+  // Only one lane of a call polls the driver, which the engine needs for launching its kernels. The
+  // other lanes sleep in this constructor.
+  class PollingTurn {
+   public:
+    explicit PollingTurn(GpuCall& call) : call_(call) {
+      std::unique_lock lock(call.mutex_);
+      while (!call.polled_.wait_for(lock, kCtrlCPoll, [&] { return !call.is_polling_; })) {
+        lock.unlock();
+        Interrupt::look();  // The polling lane may be a worker, which cannot detect Ctrl-C itself.
+        lock.lock();
+      }
+      call.is_polling_ = true;
+    }
+    ~PollingTurn() {
+      const std::lock_guard lock(call_.mutex_);
+      call_.is_polling_ = false;
+      call_.polled_.notify_all();
+    }
+    PollingTurn(const PollingTurn&) = delete;
+    PollingTurn& operator=(const PollingTurn&) = delete;
+
+   private:
+    static constexpr std::chrono::milliseconds kCtrlCPoll{50};
+    GpuCall& call_;
+  };
+
   const Device& device_;
   const uint64_t bytes_;
   EngineWait engine_wait_;
   std::atomic<bool> engine_done_{false}, waited_{false};
   std::atomic<Status> gave_up_{Status::kOk};
-  mutable std::mutex mutex_;
-  std::string error_;  // mutex_ guards the error.
+  mutable std::mutex mutex_;  // This mutex guards the members below.
+  std::string error_;
+  bool is_polling_ = false;
+  std::condition_variable polled_;
 };
 
 // Returns the GpuCall that the blocks belong to, or null if they are in host memory.

@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 import numpy as np
@@ -18,7 +19,7 @@ import pytest
 import raw
 from builders import MIB, same_package
 from gate import Gate
-from gpu import DeviceArray, built_driver, stand_in
+from gpu import DeviceArray, built_driver, counted, stand_in
 from nodes import NodeProcess, open_files, until
 from releases import LATEST, package_of
 from ways import missing_ucx
@@ -93,6 +94,32 @@ def save_and_load_in_turns(store, folder):
         resident_mib.append(int(Path("/proc/self/statm").read_text().split()[1]) >> 8)
     # A slice's buffer has 4 MiB, and up to 16 are in use. One save's buffers have 40 MiB.
     assert resident_mib[-1] - resident_mib[0] < 150, resident_mib
+
+
+def get_behind_a_kernel(store, folder):
+    pages, result = gpu_pages(folder), np.zeros(8, np.uint8)
+    driver, calls = pages.driver, []
+
+    def has_made(count):
+        calls.append(counted(driver).calls)
+        return sum(calls) >= count
+
+    assert store.get(KEYS, pages).ok
+    pages.there[:] = 0
+    driver.fake_plant(b"engine waits")
+    driver.fake_kernel(
+        pages.stream, pages.there.ctypes.data + pages.shift, result.ctypes.data, 8, 0
+    )
+    began = time.monotonic()
+    counted(driver)
+    transfer = store.get_async(KEYS, pages)
+    until(lambda: has_made(30_000), 50)
+    polls_of_one_lane = (time.monotonic() - began) / 50e-6
+    driver.fake_plant(b"")
+    assert transfer.wait().ok
+    assert np.array_equal(pages.there.ravel(), contents())
+    assert not driver.fake_faults()
+    assert sum(calls) <= polls_of_one_lane + 2000  # The other calls prepare the lanes' streams.
 
 
 def load_and_save_with_few_descriptors(store, folder, free):
@@ -236,6 +263,11 @@ def test_after_a_load_in_slices_a_full_node_evicts_the_prompt_from_its_end(tmp_p
 def test_staging_memory_does_not_grow_with_saves_and_loads_in_turns(tmp_path, on_large_host):
     with NodeProcess(tmp_path, dram=128 * MIB) as node:
         on_large_host(node.address, save_and_load_in_turns, connections=16)
+
+
+def test_only_one_lane_polls_the_driver_for_the_engines_kernels(tmp_path, on_large_host):
+    with filled_node(tmp_path) as node:
+        on_large_host(node.address, get_behind_a_kernel, connections=16)
 
 
 def test_ctrl_c_ends_all_lanes_of_a_get_from_a_hung_node(tmp_path, on_large_host):
