@@ -61,9 +61,12 @@ class SharedSlice {
     for (size_t i = 0; copies.mapping != nullptr && i < names_.size(); ++i) {
       if (leases_.items[i]) wanted.push_back(i);
     }
-    while (!wanted.empty()) {
+    Nanos until = end_of_patience();
+    while (!wanted.empty() && !limits_.stopped()) {
+      // A waiting request holds a connection, which another slice may need in order to publish.
+      const Nanos wait = std::clamp<Nanos>(until - monotonic_now(), 0, timing.call.share_slice);
       wire::Share message{wire::Share::Action::kAsk, pick<BlockKey>(names_, wanted),
-                          limits_.sharing.readers, time_left() / 3};
+                          limits_.sharing.readers, wait};
       const std::vector<wire::SharedBlock> answers = ask(message);
       Items own, coming;
       for (size_t i = 0; i < answers.size(); ++i) {
@@ -73,8 +76,12 @@ class SharedSlice {
         if (answers[i].state == kComing) coming.push_back(wanted[i]);
         if (answers[i].state == kReady) add(wanted[i], {slot.slot, slot.generation, slot.extents});
       }
-      if (own.empty()) return;  // The blocks that are still coming have not come in time.
-      fetch(own);
+      if (!own.empty()) {
+        fetch(own);
+        until = end_of_patience();
+      } else if (monotonic_now() >= until) {
+        return;  // The blocks that are still coming have not come in time.
+      }
       wanted = std::move(coming);
     }
   }
@@ -89,7 +96,10 @@ class SharedSlice {
     return std::max<Nanos>(0, near_.copy_wait(limits_).deadline - monotonic_now());
   }
   // A stalled rank or local node must leave the time to read alone.
+  Nanos end_of_patience() const { return monotonic_now() + time_left() / 3; }
   Deadline local_wait() const {
+    // A cancelled load must still give back the blocks that it was to fetch, since others wait.
+    if (limits_.stopped()) return {monotonic_now() + timing.call.late_commit, nullptr, nullptr};
     return {monotonic_now() + std::max(time_left() / 2, timing.call.late_commit),
             limits_.cancelled};
   }

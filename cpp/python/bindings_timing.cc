@@ -17,7 +17,7 @@ constexpr std::array kWaits{
     WAIT(session, unmap_wait), WAIT(session, maintenance_busy), WAIT(session, maintenance_idle),
     WAIT(session, close_unused), WAIT(session, slow_lookup),
     WAIT(call, room_slice), WAIT(call, late_commit), WAIT(call, scan), WAIT(call, copy),
-    WAIT(call, save_order), WAIT(call, save_yield),
+    WAIT(call, save_order), WAIT(call, save_yield), WAIT(call, share_slice),
     WAIT(cluster, cluster_retry), WAIT(cluster, master_turn), WAIT(cluster, next_master),
     WAIT(cluster, master_stay), WAIT(cluster, master_doubt), WAIT(cluster, location_ttl),
     WAIT(cluster, chain_ttl), WAIT(cluster, chain_stamp), WAIT(cluster, load_ttl_min),

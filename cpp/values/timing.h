@@ -46,6 +46,9 @@ struct CallTiming {
   // A long wait, such as for free space on a node, is split into requests of this duration, so that
   // the caller can cancel between them.
   Nanos room_slice = 50 * kMillisecond;
+  // A rank waits for another rank's blocks in requests of this duration, so that its other calls
+  // can use the connection between them.
+  Nanos share_slice = 10 * kMillisecond;
   // A put may run this long past its deadline to finish writing and committing its blocks.
   Nanos late_commit = 200 * kMillisecond;
   // `scan` is the minimum timeout for a call that scans a node's whole block table.

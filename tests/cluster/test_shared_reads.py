@@ -8,6 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
+import raw
+from gate import Gate
 from gpu import DeviceArray, stand_in
 from nodes import until
 from pool import BLOCK_BYTES, Pool, bytes_of, keys_of, put
@@ -15,7 +17,9 @@ from ports import free_port
 from relay import Relay
 
 import kvstore
-from kvstore import GroupSpec, KVGroup, Span, Status
+from kvstore import GetResult, GroupSpec, KVGroup, Span, Status
+from kvstore.arguments import buffers_of
+from kvstore.transfer import Transfer
 
 pytestmark = [pytest.mark.slow, pytest.mark.sample(one_in=1)]
 RANKS, BLOCKS = 8, 160
@@ -172,6 +176,70 @@ def test_a_rank_reads_alone_if_its_hosts_node_dies_while_blocks_arrive_there(tmp
             until(lambda: relay.total > killed_at + 2 * BLOCK_BYTES)
             relay.rate = None
             assert result.result().ok
+
+
+class TwoLoads(Pool):
+    """Runs two loads of the same blocks in one store, which has one data connection to its host's
+    node. The first load is fetching the blocks, and the second waits for them.
+    """
+
+    def start(self):
+        address = f"127.0.0.1:{free_port()}"
+        self._gate = self.enter_context(Gate(address, delay_s=1))
+        os.unlink(self.node("far", listen=[address], advertise=self._gate.address).path)
+        self.node("", hot_fraction=0, connections_max=2)
+        put(self.store(address), 1)
+        until(self._connect, 90)
+        return self._leased_load(0), self._leased_load(1)
+
+    def _connect(self):
+        """A node with so few connections may refuse the session that shares its memory."""
+        self._store = self.store(transport="auto", timeout_s=60)
+        shares = self.ranks_share() or self.ranks_share()
+        if not shares:
+            self._store.close()
+        return shares
+
+    def fetches(self):
+        return sum(self._gate.requests[raw.type_of(name)] for name in ("Get", "Read"))
+
+    def ranks_share(self):
+        """Loads the blocks for two ranks in turn, and returns whether the second fetched none."""
+        assert self._load(0).wait().ok
+        before = self.fetches()
+        assert self._load(1).wait().ok
+        return self.fetches() == before
+
+    def _load(self, rank):
+        store = self._store
+        keys = store._resolve(keys_of(store, 1))[0]
+        out = buffers_of(store.spec, np.zeros_like(bytes_of(1)), len(keys), writable=True)
+        load = Transfer(store._transfers, out, lambda done: GetResult(*done.get_result(out)))
+        store._native.get_async(keys, out, 9 * 10**9, load, shared_by=(rank, 2))
+        return load
+
+    def _leased_load(self, rank):
+        replies, leased = self._gate.replies, raw.type_of("Leased")
+        before, load = replies[leased], self._load(rank)
+        until(lambda: replies[leased] > before)
+        return load
+
+
+def test_a_waiting_load_lets_another_publish_over_the_only_local_connection(tmp_path):
+    with TwoLoads(tmp_path) as two:
+        loads, before = two.start(), two.fetches()
+        assert all(load.wait().ok for load in loads)
+        assert two.fetches() <= before + 1
+
+
+def test_a_cancelled_load_lets_others_fetch_its_blocks(tmp_path):
+    with TwoLoads(tmp_path) as two:
+        loads = two.start()
+        for load in loads:
+            load.cancel()
+        for load in loads:
+            load.wait()
+        assert two.ranks_share()
 
 
 # Repeated loads would otherwise leave hot replicas on the near node, which outlive the far one.
