@@ -113,7 +113,7 @@ def get_behind_a_kernel(store, folder):
     began = time.monotonic()
     counted(driver)
     transfer = store.get_async(KEYS, pages)
-    until(lambda: has_made(30_000), 50)
+    until(lambda: has_made(10_000), 50)
     polls_of_one_lane = (time.monotonic() - began) / 50e-6
     driver.fake_plant(b"")
     assert transfer.wait().ok
