@@ -52,7 +52,7 @@ def test_a_put_keeps_the_old_pin_that_its_node_has_yet_to_restore(cluster, way):
         node.start()
     cluster.masters[0].start()
     cluster.wait_for(node)
-    store = cluster.store(node.address)
+    store = cluster.store(node.address, token=SECRET.decode())
     until(lambda: sum(block.kept for block in store.list()) == CHAIN_BLOCKS)
     assert read(store, 1) == CHAIN_BLOCKS
     store.audit()
