@@ -410,6 +410,32 @@ def check_a_checkpoints_code_counts_only_if_sglang_runs_it():
     assert [len(seen) for seen in (*found.values(), overridden)] == [1, 2, 2]
 
 
+def check_a_configurations_code_counts_only_if_sglang_runs_it():
+    root = Path(sys.argv[2], "config_code")
+    code = (
+        "from transformers import LlamaConfig\nfrom .defaults import EPSILON\n"
+        "class Own(LlamaConfig):\n    def __init__(self, **given):\n"
+        "        super().__init__(**given | {'rms_norm_eps': EPSILON})\n"
+    )
+    found, copies = {}, str(root.with_name("modules"))
+    with mock.patch("transformers.dynamic_module_utils.HF_MODULES_CACHE", copies):
+        for number, epsilon in enumerate((0.1, 0.2, 0.1)):
+            # SGLang caches a configuration by its path, so each round has new folders.
+            own, other = (root / f"{name}{number}" / "model" for name in ("own", "other"))
+            for folder, source in ((own, ""), (other, f"{own}--")):
+                fields = {"auto_map": {"AutoConfig": f"{source}own.Own"}}
+                config = transformers.LlamaConfig(architectures=["LlamaForCausalLM"], **fields)
+                config.save_pretrained(folder)
+            (own / "own.py").write_text(code)
+            (own / "defaults.py").write_text(f"EPSILON = {epsilon}")
+            (own / f"unread{number}.py").touch()
+            for folder, trusted in ((own, True), (other, True), (own, False)):
+                serving(model_path=str(folder), trust_remote_code=trusted)
+                used = internals.model_fields()["rms_norm_eps"]
+                found.setdefault(identify("named")[1].fingerprint, []).append(used)
+    assert sorted(found.values()) == [[1e-6] * 3, [0.1] * 4, [0.2] * 2], found
+
+
 def check_later_releases_ignore_unloaded_files_and_explain_names_them():
     from kvstore.facts import facts_text  # Release 0.5, which also runs this file, lacks it.
 

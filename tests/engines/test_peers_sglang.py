@@ -278,7 +278,7 @@ def test_the_backend_moves_the_pages_of_sglangs_host_pools(tmp_path, sglang):
         )
         said = output_of(PYTHON, script, node.address, tmp_path, environment=environment)
     print(said)
-    assert said.endswith("all 26 checks passed\n")
+    assert said.endswith("all 27 checks passed\n")
 
 
 @pytest.mark.ci

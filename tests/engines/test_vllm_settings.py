@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import uuid
 from functools import partial
 
 import pytest
@@ -164,6 +165,31 @@ def test_a_checkpoints_code_counts_only_if_vllm_runs_it(tmp_path):
             for trusted, seen in found.items():
                 seen.add(weights(folder=str(config.parent), trust_remote_code=trusted))
     assert [len(seen) for seen in found.values()] == [1, 2]
+
+
+def test_constants_and_properties_of_a_checkpoints_config_class_count_as_its_fields(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        python.check(module="vllm_fakes", function="keep_remote_code_in", folder=str(tmp_path))
+        config = shutil.copytree(python.make(model="llama"), tmp_path / "llama") / "config.json"
+        own = {"auto_map": {"AutoConfig": "own.Own"}}
+        config.write_text(json.dumps(json.loads(config.read_text()) | own))
+
+        def weights(body):
+            # vLLM caches a configuration by its path.
+            folder = shutil.copytree(config.parent, tmp_path / uuid.uuid4().hex / "llama")
+            code = f"from transformers import LlamaConfig\nclass Own(LlamaConfig):\n    {body}\n"
+            (folder / "own.py").write_text(code)
+            return python.check(function="weights_in", folder=str(folder), trust_remote_code=True)
+
+        unread = (
+            "pass",
+            "keys_to_ignore_at_inference = ['past_key_values']",
+            "def check(self): pass",
+            "broken = property(lambda self: 1 / 0)",
+        )
+        read = ("bias = False", "bias = property(lambda self: True)", "attribute_map = {'a': 'b'}")
+        assert len({weights(body) for body in unread}) == 1
+        assert len({weights(body) for body in ("pass", *read, *read)}) == 1 + len(read)
 
 
 def test_later_releases_ignore_unloaded_files_and_the_spelling_of_a_dtype(tmp_path):

@@ -10,14 +10,17 @@ import contextlib
 import functools
 import gc
 import hashlib
+import inspect
 import re
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
 
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.sglang.settings import is_harmless_loader_config
 from kvstore.integrations.sglang.versions import SGLANG, is_oldest
+from kvstore.integrations.weights import is_remote_code
 
 # These load formats are known to read the weight files in the model's folder.
 _FOLDER_FORMATS: Final = (
@@ -116,6 +119,21 @@ def own_code() -> str:
     if not named or get_resolved_model_impl(config) != ModelImpl.TRANSFORMERS:
         return ""
     return str(named.rpartition("--")[0] or config.model_path)
+
+
+def config_code() -> list[Path]:
+    """Returns the files of the configuration's class, if the checkpoint names a class of its own.
+
+    These are the copies that transformers has imported, from whichever repository and revision.
+    """
+    from sglang.srt.runtime_context import process_model_config
+    from transformers.dynamic_module_utils import get_relative_import_files
+
+    kind = type(process_model_config().hf_config)
+    if not is_remote_code(kind):
+        return []
+    module = inspect.getfile(kind)
+    return sorted({Path(each) for each in (module, *get_relative_import_files(module))})
 
 
 def weight_version() -> str:

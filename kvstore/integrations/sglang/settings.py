@@ -348,7 +348,7 @@ _ROUNDING_ONLY: Final = _names(
     "disable_multimodal enable_multimodal encoder_only language_model_only language_only",
     # In most models, the same token ids give the same KV, whichever tokenizer produced them.
     "tokenizer_mode tokenizer_path",
-    # `trust_remote_code` only permits the model's own code to run, so it does not change the KV.
+    # `trust_remote_code` only permits the model's own code to run, and weights.py hashes that code.
     "trust_remote_code",
     # These arguments control how draft tokens are proposed and verified.
     # Speculative decoding does not change the target model's KV.

@@ -11,6 +11,7 @@ from kvstore.integrations.releases import unknown_settings
 from kvstore.integrations.sglang.internals import (
     Weights,
     arguments,
+    config_code,
     gpu,
     lora_facts,
     model_fields,
@@ -36,6 +37,7 @@ from kvstore.integrations.weights import (
     Identity,
     choice_facts,
     files_digest,
+    fingerprint,
     identity_of,
     model_name,
     private_name,
@@ -135,6 +137,9 @@ def _files_besides_weights(path: str, revision: str | None) -> list[tuple[str, s
         found.append(("tokenizer.json", digest))
     if "auto_map" in config and (code := own_code()):
         found.append(("own code", _files_digest(code, None, "*.py")))
+    if "auto_map" in config and (files := config_code()):
+        digests = (files_digest(file.parent, file.name) for file in files)
+        found.append(("the configuration's code", fingerprint(None, *digests)))
     return found
 
 

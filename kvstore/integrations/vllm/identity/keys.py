@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
+from transformers import PretrainedConfig
 from vllm.logger import init_logger
 
 from kvstore.errors import InvalidArgument
@@ -26,6 +28,7 @@ from kvstore.integrations.weights import (
     files_digest,
     fingerprint,
     identity_of,
+    is_remote_code,
     model_name,
     private_name,
     reads_tokenizer,
@@ -35,6 +38,11 @@ from kvstore.integrations.weights import (
 _log = init_logger("vllm.kvstore")
 # These fields of a model's config can differ between copies of the same model.
 _VOLATILE: Final = ("transformers_version", "_name_or_path")
+# Most config classes have constants with these prefixes, which do not affect the KV.
+_UNREAD_CONSTANTS: Final = (
+    *("_", "model_type", "keys_to_ignore_at_inference", "is_composition", "sub_configs"),
+    *("base_model_", "base_config_key", "has_no_defaults_at_init"),
+)
 _MEDIA_SETTINGS: Final = (
     *("mm_processor_kwargs", "media_io_kwargs", "video_pruning_rate"),
     *("mm_encoder_attn_dtype", "mm_encoder_fp8_scale_path"),
@@ -72,6 +80,7 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     if reads_tokenizer(json.loads(config)) and model.tokenizer != model.model:
         more += setting_facts(_logged([f"--tokenizer={model.tokenizer}"]))
     more += besides
+    more += setting_facts(_class_fields(model.hf_config))
     more += [("vLLM's release", fact) for fact in VLLM.namespace_facts(version)]
     more += setting_facts(_logged(separating_settings(vllm_config)))
     if internals.draft_keeps_kv(vllm_config):
@@ -171,6 +180,32 @@ def _overrides(model: Any) -> list[str]:
     if model.quantization_config != internals.default_quantization(model):
         settings["quantization_config"] = model.quantization_config
     return [f"{name}={value!r}" for name, value in settings.items() if value]
+
+
+def _class_fields(config: Any, path: str = "config") -> list[str]:
+    """Returns `name=value` for each constant and property of a checkpoint's own config class.
+
+    A model reads them like other fields, but `to_dict` leaves them out.
+    """
+    names = {name for kind in type(config).__mro__ if is_remote_code(kind) for name in vars(kind)}
+    found = []
+    for name in sorted(names - set(vars(config))):
+        with contextlib.suppress(Exception):  # The model cannot read a property that fails.
+            if not name.startswith(_UNREAD_CONSTANTS) and not callable(
+                value := getattr(config, name)
+            ):
+                found.append(f"{path}.{name}={json.dumps(value, sort_keys=True, default=_as_json)}")
+    for name, part in sorted(vars(config).items()):
+        if isinstance(part, PretrainedConfig):
+            found += _class_fields(part, f"{path}.{name}")
+    return found
+
+
+def _as_json(value: object) -> object:
+    """Returns a form of `value` that JSON can hold, and that is the same in every process."""
+    if isinstance(value, PretrainedConfig):
+        return _without_paths(value.to_dict())
+    return sorted(map(str, value)) if isinstance(value, set | frozenset) else str(value)
 
 
 def _without_paths(fields: Any) -> Any:
