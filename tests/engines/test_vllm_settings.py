@@ -188,6 +188,7 @@ def test_constants_and_properties_of_a_checkpoints_config_class_count_as_its_fie
             "broken = property(lambda self: 1 / 0)",
         )
         read = ("bias = False", "bias = property(lambda self: True)", "attribute_map = {'a': 'b'}")
+        read += ("scales = {(0, 1): {'a', 'b'}, 'rest': 2}",)  # JSON cannot hold this one.
         assert len({weights(body) for body in unread}) == 1
         assert len({weights(body) for body in ("pass", *read, *read)}) == 1 + len(read)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 from collections.abc import Iterable
 from pathlib import Path
@@ -190,22 +189,31 @@ def _class_fields(config: Any, path: str = "config") -> list[str]:
     names = {name for kind in type(config).__mro__ if is_remote_code(kind) for name in vars(kind)}
     found = []
     for name in sorted(names - set(vars(config))):
-        with contextlib.suppress(Exception):  # The model cannot read a property that fails.
-            if not name.startswith(_UNREAD_CONSTANTS) and not callable(
-                value := getattr(config, name)
-            ):
-                found.append(f"{path}.{name}={json.dumps(value, sort_keys=True, default=_as_json)}")
+        if name.startswith(_UNREAD_CONSTANTS):
+            continue
+        try:
+            value = getattr(config, name)
+        except Exception:  # The model cannot read a property that fails either.
+            continue
+        if not callable(value):
+            found.append(f"{path}.{name}={_as_text(value)}")
     for name, part in sorted(vars(config).items()):
         if isinstance(part, PretrainedConfig):
             found += _class_fields(part, f"{path}.{name}")
     return found
 
 
-def _as_json(value: object) -> object:
-    """Returns a form of `value` that JSON can hold, and that is the same in every process."""
+def _as_text(value: object) -> str:
+    """Returns a text for `value` that is the same in every process, and for every model folder."""
     if isinstance(value, PretrainedConfig):
-        return _without_paths(value.to_dict())
-    return sorted(map(str, value)) if isinstance(value, set | frozenset) else str(value)
+        return _as_text(_without_paths(value.to_dict()))
+    if isinstance(value, dict):
+        value = {f"{_as_text(key)}: {_as_text(each)}" for key, each in value.items()}
+    if isinstance(value, set | frozenset):
+        return f"{{{', '.join(sorted(map(_as_text, value)))}}}"
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_as_text, value))}]"
+    return repr(value)
 
 
 def _without_paths(fields: Any) -> Any:
