@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "values/crc32c.h"
 #include "values/upsert_counter.h"
 
 namespace kvstore {
@@ -253,7 +254,8 @@ bool Session::grant_items(GrantBatch& batch, bool chain, bool unwritten) {
   return any;
 }
 
-std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Status otherwise) {
+std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Status otherwise,
+                                                   std::vector<wire::NamedPut>* named) {
   std::shared_ptr<GrantBatch> batch;
   std::vector<Status> results;
   {
@@ -278,6 +280,8 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
     if (results[i] != Status::kOk) continue;
     Checksums parts = i < end ? checksums_of(item) : Checksums{};
     if (!parts.empty()) {
+      const bool is_listed = named != nullptr && !item.text.empty();
+      const uint32_t content_id = is_listed ? content_id_of(parts) : 0;
       Committing block{item.key,    &space_,      batch->version,   item.taken.slot,
                        item.length, item.stamp,   std::move(parts), std::move(item.text),
                        part_size_,  std::nullopt, batch->replicas};
@@ -285,6 +289,7 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
       block.of_upsert = batch->of_upsert;
       block.exemption = exemption_of(*batch);
       results[i] = blocks_.table.commit(std::move(block), Origin::kPut);
+      if (is_listed && results[i] == Status::kOk) named->push_back({item.key, content_id});
     } else {
       blocks_.table.abort(item.taken.slot);
       // A block before `end` gets here only if its write was incomplete.

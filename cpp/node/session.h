@@ -83,7 +83,9 @@ class Session {
   // Finishes a put, and returns one status per block. The fully written blocks before index `end`
   // become visible to readers. Blocks from `end` on are discarded with the status `otherwise`.
   // Returns nullopt if the put is unknown or still being written.
-  std::optional<std::vector<Status>> commit(const Id& id, size_t end, Status otherwise);
+  // The names that were stored are added to `*named`, which must have capacity for every block.
+  std::optional<std::vector<Status>> commit(const Id& id, size_t end, Status otherwise,
+                                            std::vector<wire::NamedPut>* named = nullptr);
   // Cancels a put and frees its slots. Another request may still be reading GrantBatch::statuses,
   // so neither abort() nor commit() may modify that field.
   bool abort(const Id& id);

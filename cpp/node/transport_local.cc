@@ -109,8 +109,14 @@ PutOutcome LocalTransport::commit(GrantBatch& grants, size_t end, Status otherwi
   // cached time, so that the protection starts now and not when the write began.
   if (node_->policy() == PolicyKind::kAdaptive) node_->blocks().clock.next(monotonic_now());
   PutOutcome outcome;
-  if (auto results = session_->commit(grants.id, end, otherwise)) {
+  // A kept pool that is still hidden may hold an older value of a name. That value must not return,
+  // even if the new one is evicted first.
+  const bool is_pending = node_->warm_restart().pending();
+  std::vector<wire::NamedPut> named;
+  if (is_pending) named.reserve(grants.items.size());
+  if (auto results = session_->commit(grants.id, end, otherwise, is_pending ? &named : nullptr)) {
     outcome.statuses = std::move(*results);
+    for (const wire::NamedPut& put : named) node_->warm_restart().note_put(put, session_->space());
   } else {
     // The commit was refused, because the put has already ended or is still writing its data.
     outcome.statuses = grants.statuses;

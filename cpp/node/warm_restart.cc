@@ -88,8 +88,8 @@ void WarmRestart::note_put(const wire::NamedPut& put, const Namespace& space) {
   if (!pending()) return;
   const uint64_t fingerprint = blocks_.stripes.name(put.key, space).fingerprint();
   const std::lock_guard lock(mutex_);
-  if (put_elsewhere_.size() < kPutsMax &&
-      put_elsewhere_.try_emplace(fingerprint, put.content_id).first->second != put.content_id)
+  if (put_again_.size() < kPutsMax &&
+      put_again_.try_emplace(fingerprint, put.content_id).first->second != put.content_id)
     removed_.insert(fingerprint);
 }
 
@@ -104,9 +104,9 @@ Status WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId par
   const auto& [space, known] = namespaces_[block.name_space];
   if (space == nullptr) return Status::kMiss;
   const uint64_t fingerprint = blocks_.stripes.name(block.key, *space).fingerprint();
-  const auto newer = put_elsewhere_.find(fingerprint);
+  const auto newer = put_again_.find(fingerprint);
   if (removed_.contains(fingerprint) ||
-      (newer != put_elsewhere_.end() && newer->second != content_id_of(block.parts)))
+      (newer != put_again_.end() && newer->second != content_id_of(block.parts)))
     return Status::kMiss;
   return blocks_.table.restore_kept({.key = block.key,
                                      .space = space,
@@ -189,7 +189,7 @@ uint64_t WarmRestart::settle(bool commits) {
   manifest_.reset();
   namespaces_ = {};
   removed_ = {};
-  put_elsewhere_ = {};
+  put_again_ = {};
   pinned_ = {};
   soft_deadlines_ = {};
   slots_ = std::vector<SlotId>();

@@ -93,8 +93,8 @@ class WarmRestart {
   // `removed_` holds the hashes of the blocks that were removed during the restart. `pinned_` holds
   // the hashes of the blocks that had a persistent pin before the restart.
   std::unordered_set<uint64_t> removed_, pinned_;
-  // This maps the hash of each name that was put on another node to the content id of its new value.
-  std::unordered_map<uint64_t, uint32_t> put_elsewhere_;
+  // This maps the hash of each name that was put again to the content id of its new value.
+  std::unordered_map<uint64_t, uint32_t> put_again_;
   std::unordered_map<uint64_t, Nanos> soft_deadlines_;  // Its keys are ManifestSoftPin::offset.
   std::unordered_map<SlotId, Hold> holds_;
 };

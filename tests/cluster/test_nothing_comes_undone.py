@@ -11,7 +11,7 @@ import pytest
 from barrier import barrier
 from builders import same_package, write_private
 from nodes import Holder, MasterProcess, NodeProcess, until
-from pool import CHAIN_BLOCKS, SPEC, keys_of, on_host, put, read
+from pool import BLOCK_BYTES, CHAIN_BLOCKS, SPEC, keys_of, on_host, put, read
 from releases import package_of
 from stored import ALICE, SECRET, TIMEOUT_S, Stored, members, readiness
 
@@ -55,6 +55,25 @@ def test_a_put_keeps_the_old_pin_that_its_node_has_yet_to_restore(cluster, way):
     store = cluster.store(node.address, token=SECRET.decode())
     until(lambda: sum(block.kept for block in store.list()) == CHAIN_BLOCKS)
     assert read(store, 1) == CHAIN_BLOCKS
+    store.audit()
+
+
+def test_a_kept_pool_does_not_restore_a_name_whose_newer_value_was_evicted(cluster):
+    node = cluster.node("a", kept=True)
+    old, new = b"o" * BLOCK_BYTES, b"n" * BLOCK_BYTES
+    names = ["replaced", "repeated"]
+    assert cluster.store(node.address).put(names, [old, old], chain=False).ok
+    assert node.stop() == 0
+    cluster.masters[0].kill()
+    node.start()
+    store = cluster.store(node.address, token=SECRET.decode())
+    assert store.put(names, [new, old], chain=False).ok
+    for chain in range(32):  # These chains are twice as large as the pool.
+        put(store, chain)
+    assert not store.exists(names).any()
+    cluster.masters[0].start()
+    cluster.wait_for(node)
+    assert store.exists(names).tolist() == [False, True]
     store.audit()
 
 
