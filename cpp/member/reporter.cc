@@ -386,6 +386,7 @@ void Reporter::end_timed_pins(std::span<const std::string> digests) {
     const Namespace* const space = node_.blocks().namespaces.find(digest);
     if (space == nullptr) continue;
     const RoomChange change(node_);
+    node_.warm_restart().note_end_of_soft_pins(*space);
     if (node_.blocks().timed_pins.end_all(*space)) node_.room_freed();
   }
 }

@@ -98,6 +98,11 @@ void WarmRestart::note_removal_of_all(const Namespace& space) {
   for (auto& [own, known] : namespaces_) own = own == &space ? nullptr : own;
 }
 
+void WarmRestart::note_end_of_soft_pins(const Namespace& space) {
+  const std::lock_guard lock(mutex_);
+  if (pending()) without_soft_pins_.insert(&space);
+}
+
 Status WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size,
                                EntryRef* lease) {
   if (block.name_space >= namespaces_.size()) return Status::kMiss;
@@ -125,8 +130,9 @@ Status WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId par
 
 void WarmRestart::restore_soft_pin(const ManifestBlock& block) {
   const auto pin = soft_deadlines_.find(block.place.extents.front().offset);
-  if (pin != soft_deadlines_.end())
-    blocks_.table.pin_softly(block.key, *namespaces_[block.name_space].first, pin->second, true);
+  const Namespace* const space = namespaces_[block.name_space].first;
+  if (pin != soft_deadlines_.end() && !without_soft_pins_.contains(space))
+    blocks_.table.pin_softly(block.key, *space, pin->second, true);
 }
 
 bool WarmRestart::distribute_batch(std::span<Lane> lanes) {

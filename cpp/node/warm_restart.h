@@ -42,6 +42,8 @@ class WarmRestart {
   void note_put(const wire::NamedPut& put, const Namespace& space);
   // Prevents a namespace's blocks from being restored. Call this before BlockTable::remove_all().
   void note_removal_of_all(const Namespace& space);
+  // Prevents a namespace's soft pins from being restored. Call this before TimedPins::end_all().
+  void note_end_of_soft_pins(const Namespace& space);
   // commit() restores the blocks from before the restart, and drop() discards them. Both end the
   // warm restart, and return the number of those blocks.
   uint64_t commit() { return settle(true); }
@@ -96,6 +98,7 @@ class WarmRestart {
   // This maps the hash of each name that was put again to the content id of its new value.
   std::unordered_map<uint64_t, uint32_t> put_again_;
   std::unordered_map<uint64_t, Nanos> soft_deadlines_;  // Its keys are ManifestSoftPin::offset.
+  std::unordered_set<const Namespace*> without_soft_pins_;
   std::unordered_map<SlotId, Hold> holds_;
 };
 

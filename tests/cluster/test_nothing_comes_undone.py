@@ -77,6 +77,31 @@ def test_a_kept_pool_does_not_restore_a_name_whose_newer_value_was_evicted(clust
     store.audit()
 
 
+@pytest.mark.parametrize("cluster", ["etcd"], indirect=True)
+def test_ending_timed_pins_reaches_the_soft_pins_of_a_waiting_pool(cluster, monkeypatch):
+    monkeypatch.setenv(
+        "KVSTORE_TOKEN_FILE", str(write_private(cluster.folder / "alice", ALICE.decode()))
+    )
+    node = cluster.node("a", kept=True)
+    objects = cluster.objects(node.address)
+    assert objects.put("soft", b"x", ReplicateConfig(soft_pin_action=SoftPinAction.ENABLE)) == 0
+    objects.close()
+    assert pinned_at(cluster, node) == 1
+    assert node.stop() == 0
+    cluster.etcd.kill()
+    cluster.restart_masters()
+    node.start()
+    until(lambda: "kept pool waits" in node.log())
+    master = cluster.masters[0].address
+    unpin = ("namespaces", "unpin", "--tenant", "alice", "--connect", master)
+    until(lambda: cluster.run(*unpin).returncode == 0)
+    barrier(masters=[master], token=SECRET, copies=False)
+    cluster.etcd.start()
+    cluster.wait_for(node)
+    assert cluster.objects().get("soft") == b"x"
+    assert pinned_at(cluster, node) == 0
+
+
 def pinned_at(cluster, node):
     return cluster.store(node.address).usage().pinned_blocks
 
