@@ -66,6 +66,8 @@ class Blocks {
   EvictionHints hints{stripes, namespaces, clock, planned, tier_index};
   BlockTable table;
   TimedPins timed_pins{table};
+  // True while a kept pool's blocks are still hidden (warm_restart.h).
+  std::atomic<bool> awaits_kept_pool{false};
   RegisteredPrefixes chains;
   Evictor evictor;
   Replicas replicas;

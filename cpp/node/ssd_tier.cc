@@ -277,6 +277,8 @@ void SsdTier::restore_pins() {
     restored.push_back(ref);
     return true;
   });
+  // A hidden kept pool leaves no room for these blocks. It restores their pins or warns by itself.
+  const bool warns = !blocks_->awaits_kept_pool.load();
   uint64_t lost = 0;
   for (const auto& [space, keys] : by_space) {
     for (KeySpan left = keys; !left.empty();) {
@@ -288,7 +290,7 @@ void SsdTier::restore_pins() {
       for (const BlockKey& key : some) lost += blocks_->table.keep(key, *space, true, true) ? 0 : 1;
     }
   }
-  warn_of_unrestored_pins(lost);
+  if (warns) warn_of_unrestored_pins(lost);
   for (const TierRef ref : restored) disk_of(ref).set_kept(to_disk(ref), false);
   for (size_t disk = 0; !restored.empty() && disk < disks_->size(); ++disk)
     disks_->disk(disk).journal_changed_metadata();

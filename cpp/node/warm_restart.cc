@@ -64,7 +64,7 @@ void WarmRestart::take_slots(std::unique_ptr<Manifest> manifest) {
       pinned_.insert(blocks_.stripes.name(block.key, *space).fingerprint());
   }
   for (ManifestSoftPin pin; cursor.next(&pin);) soft_deadlines_[pin.offset] = pin.deadline;
-  pending_.store(true);
+  blocks_.awaits_kept_pool.store(true);
 }
 
 void WarmRestart::restore_namespaces() {
@@ -191,7 +191,7 @@ uint64_t WarmRestart::settle(bool commits) {
     lock.lock();
   }
   warn_of_unrestored_pins(lost_pins_.exchange(0));
-  pending_.store(false);
+  blocks_.awaits_kept_pool.store(false);
   manifest_.reset();
   namespaces_ = {};
   removed_ = {};

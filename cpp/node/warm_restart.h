@@ -32,7 +32,7 @@ class WarmRestart {
   void take_slots(std::unique_ptr<Manifest> manifest);  // REQUIRES: nobody uses the pool yet.
   // Call this after the SSD's journals are restored, and before any client connects.
   void restore_namespaces();
-  bool pending() const { return pending_.load(); }
+  bool pending() const { return blocks_.awaits_kept_pool.load(); }
   Nanos kept_at() const { return kept_at_; }  // Returns when the previous process stopped.
   // Prevents a block from being restored, because a client is removing it. Returns true if the
   // block would have been restored with a persistent pin. Call this before BlockTable::remove().
@@ -82,7 +82,6 @@ class WarmRestart {
   Pool& pool_;
   Blocks& blocks_;
   Copier& copier_;
-  std::atomic<bool> pending_{false};
   std::atomic<uint64_t> lost_pins_{0};
   Nanos kept_at_ = 0;         // Only take_slots() sets it.
   mutable std::mutex mutex_;  // Guards the members below. Take it before any block table lock.

@@ -159,6 +159,21 @@ def test_a_restart_warns_of_the_pins_beyond_a_lower_pin_fraction(cluster, way):
     assert pinned_at(cluster, node) == CHAIN_BLOCKS
 
 
+def test_a_warm_restart_of_a_full_node_with_an_ssd_warns_of_no_lost_pin(cluster):
+    node = cluster.node("a", ssd=True, kept=True, pin_fraction=1.0)
+    store = cluster.store(node.address)
+    for chain in range(20):
+        put(store, chain)
+        if chain < 14:
+            assert store.pin(keys_of(store, chain), keep=True) == CHAIN_BLOCKS
+    for _ in range(3):  # The SSD and the kept pool restore their pins side by side.
+        assert node.stop() == 0
+        cluster.start(node)
+        assert pinned_at(cluster, node) == 14 * CHAIN_BLOCKS
+    assert node.stop() == 0
+    assert "pins from before the restart are lost" not in node.log()
+
+
 def test_ending_timed_pins_names_a_node_that_the_master_has_not_heard(cluster):
     frozen, running = cluster.node("a"), cluster.node("b")
     for node in (frozen, running):
