@@ -688,7 +688,14 @@ size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys)
     return try_apply(operation, keys).count;
   const SessionPins::Unpinned own = pins_.end(keys);
   if (operation == KeyOperation::kUnpinOwn || own.others.empty()) return own.count;
-  return own.count + try_apply(operation, own.others).count;
+  const wire::Applied applied = try_apply(operation, own.others);
+  if (!applied.lasts) {
+    throw std::system_error(std::make_error_code(std::errc::not_connected),
+                            session_->address().text() +
+                                " has yet to restore the pins from before its restart; call again "
+                                "when a master has answered it");
+  }
+  return own.count + applied.count;
 }
 
 size_t NodeClient::pin_for(KeySpan keys, PinLimit limit) {

@@ -13,7 +13,7 @@ from builders import same_package, write_private
 from nodes import Holder, MasterProcess, NodeProcess, until
 from pool import BLOCK_BYTES, CHAIN_BLOCKS, SPEC, keys_of, on_host, put, read
 from releases import package_of
-from stored import ALICE, SECRET, TIMEOUT_S, Stored, members, readiness
+from stored import ALICE, SECRET, TIMEOUT_S, Stored, members, readiness, succeeds
 
 import kvstore
 from kvstore.cli.tenants import call
@@ -56,6 +56,24 @@ def test_a_put_keeps_the_old_pin_that_its_node_has_yet_to_restore(cluster, way):
     until(lambda: sum(block.kept for block in store.list()) == CHAIN_BLOCKS)
     assert read(store, 1) == CHAIN_BLOCKS
     store.audit()
+
+
+@pytest.mark.parametrize("way", ["ssd", "kept"])
+def test_an_unpin_at_a_node_fails_until_that_node_has_restored_its_pins(cluster, way):
+    node = cluster.node("a", **{way: True})
+    store = cluster.store(node.address)
+    put(store, 1)
+    assert store.pin(keys_of(store, 1), keep=True) == CHAIN_BLOCKS
+    assert node.stop() == 0
+    cluster.masters[0].kill()
+    node.start()
+    store = cluster.store(node.address, token=SECRET.decode())
+    with pytest.raises(kvstore.NodeUnavailable, match="has yet to restore the pins"):
+        store.unpin(keys_of(store, 1))
+    cluster.masters[0].start()
+    cluster.wait_for(node)
+    until(lambda: succeeds(lambda: store.unpin(keys_of(store, 1))))
+    assert pinned_at(cluster, node) == 0
 
 
 def test_a_kept_pool_does_not_restore_a_name_whose_newer_value_was_evicted(cluster):
