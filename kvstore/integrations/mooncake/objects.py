@@ -16,17 +16,16 @@ import re
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
 import numpy as np
 
 import kvstore
 import kvstore.integrations.mooncake.values as codes
-from kvstore import _core
-from kvstore.config import REPLICAS_MAX, parse_token
+from kvstore.config import REPLICAS_MAX
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
 from kvstore.integrations.connection import Connection, Warnings
+from kvstore.integrations.mooncake.away import nodes_away
 from kvstore.integrations.mooncake.nodes import Nodes, Removed, put_for_upsert
 from kvstore.integrations.mooncake.pins import SoftPins
 from kvstore.integrations.mooncake.touches import Touches
@@ -575,7 +574,7 @@ class Objects:
         """
         try:
             # A node may leave or return while the objects are listed, so ask before and after.
-            away = self._nodes_away() if pattern else set()
+            away = nodes_away(self.store, self._connection) if pattern else set()
             names = {each.text for each in self.store.list() if each.text}
             if pattern is None:
                 self.store.clear()
@@ -583,7 +582,7 @@ class Objects:
                     self._soft_pins = SoftPins()
                 self._wait_until_unlisted(list(names)[:BATCH_MAX])
                 return len(names)
-            away |= self._nodes_away()
+            away |= nodes_away(self.store, self._connection)
         except KvstoreError as error:
             return self._code_of(error)
         found = self.remove([name for name in names if pattern.search(_text(name))])
@@ -593,39 +592,6 @@ class Objects:
             self.warnings.say("regex", why)
             return codes.UNAVAILABLE
         return failed[0] if failed else found.count(codes.OK)
-
-    def _nodes_away(self) -> set[str]:
-        """Returns the nodes that may come back with objects that `Store.list` omits.
-
-        Raises KvstoreError, also if a node is silent.
-        """
-        native = self.store._native
-        if native.look_at_nodes(self._nodes[self.store].keys([])) is None:
-            return set()  # This is a single node, whose silence makes the list itself fail.
-        native.check_nodes()
-        address, token = self._connection.address, parse_token(self._connection.options.token)
-        nodes, _ = _core.nodes_at(address, token, self.store._timeout_ns(None))
-        return {node["address"] for node in nodes if self._hides_objects(node)}
-
-    def _hides_objects(self, node: dict[str, Any]) -> bool:
-        """Returns whether a node, as the master describes it, may have unlisted objects."""
-        # An absent node may be only cut off, and still have its DRAM. A restarted node's disk is
-        # "off" until the node has applied the removals that it missed.
-        if node["absent"] or node["restarting"] or node["disk"] == "off" or node["disks_off"]:
-            return True
-        if node["disk"] == "none":
-            return False
-        # The master notices a crash only after seconds, so ask the node itself.
-        return bool(node["suspect"]) or not self._is_up(node)
-
-    def _is_up(self, node: dict[str, Any]) -> bool:
-        direct = replace(self._connection, address=",".join(node["paths"]) or node["reached_at"])
-        try:
-            with direct.connect(self.store.spec, transport="tcp", connections=1) as store:
-                store.usage()
-        except NodeUnavailable:
-            return False
-        return True
 
 
 def _failing(names: list[Key], call: Callable[[list[Key]], int]) -> list[Key]:
