@@ -240,6 +240,46 @@ def test_a_removal_by_regex_fails_while_a_node_may_return_with_a_match(tmp_path,
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("through", ["master", "node"])
+def test_a_removal_by_regex_fails_until_a_restarted_node_serves_its_ssd(tmp_path, through):
+    flags = "--state", str(tmp_path / "state"), "--suspect-s", "100"
+    with Pool(tmp_path, *flags) as pool, socket.socket() as no_master:
+        no_master.bind(("127.0.0.1", 0))
+        holder = pool.node("", ssd=tmp_path / "ssd", ssd_capacity=128 * MIB)
+        with client(holder.address) as direct:
+            assert direct.put_batch(["old", "other"], [b"1", b"2"]) == 0
+        pool.restart(holder)  # The stop writes the objects to the SSD.
+        until(lambda: pool.states()[holder.address]["disk"] == "on")
+
+        def crash_and_join(master):
+            holder.kill()
+            holder._options["master"] = master
+            holder.start()
+
+        crash_and_join(f"127.0.0.1:{no_master.getsockname()[1]}")
+        with client(holder.address if through == "node" else pool.master.address) as store:
+            assert store.remove_by_regex("^old") == -900
+            crash_and_join(pool.master.address)
+            until(lambda: store.remove_by_regex("^old") >= 0)
+            until(lambda: store.get("other") == b"2")
+            assert store.get("old") == b""
+
+
+def test_a_removal_by_regex_fails_while_a_single_node_lacks_a_disk(tmp_path):
+    disks = [tmp_path / "first", tmp_path / "second"]
+    with NodeProcess(tmp_path, ssd=disks, ssd_capacity=128 * MIB) as node:
+        with client(node.address) as store:
+            until(lambda: store.remove_by_regex("^old") == 0)
+        assert node.stop() == 0
+        disks[1].rename(tmp_path / "unplugged")
+        disks[1].touch()  # A file in its place keeps the node from creating the folder again.
+        node.start()
+        with client(node.address) as store:
+            until(lambda: store._objects.store.usage().ssd_on)
+            assert store.remove_by_regex("^old") == -900
+
+
+@pytest.mark.slow
 def test_a_removal_by_regex_fails_while_a_node_without_ssd_is_absent(tmp_path, set_timing):
     set_timing(absence=1)
     with Pool(tmp_path, "--state", str(tmp_path / "state")) as pool:

@@ -19,7 +19,7 @@ def nodes_away(store: kvstore.Store, connection: Connection) -> set[str]:
     Raises KvstoreError, also if a node is silent.
     """
     if store._native.look_at_nodes(resolve_keys(store.spec, [])[0]) is None:
-        return set()  # This is a single node, whose silence makes the list itself fail.
+        return {connection.address} if _has_disk_off(store) else set()  # This is a single node.
     store._native.check_nodes()
     token = parse_token(connection.options.token)
     nodes, _ = _core.nodes_at(connection.address, token, store._timeout_ns(None))
@@ -34,15 +34,18 @@ def _hides_objects(node: dict[str, Any], spec: kvstore.BlockSpec, connection: Co
         return True
     if node["disk"] == "none":
         return False
-    # The master notices a crash only after seconds, so ask the node itself.
-    return bool(node["suspect"]) or not _is_up(node, spec, connection)
-
-
-def _is_up(node: dict[str, Any], spec: kvstore.BlockSpec, connection: Connection) -> bool:
+    if node["suspect"]:
+        return True
+    # The master notices a crash only after seconds, and the node may have restarted by then.
     direct = replace(connection, address=",".join(node["paths"]) or node["reached_at"])
     try:
         with direct.connect(spec, transport="tcp", connections=1) as store:
-            store.usage()
+            return _has_disk_off(store)
     except NodeUnavailable:
-        return False
-    return True
+        return True
+
+
+def _has_disk_off(node: kvstore.Store) -> bool:
+    """Asks a node whether a disk has failed, or still holds back its blocks after a restart."""
+    usage = node.usage()
+    return bool(usage.ssd_disks_off or (usage.ssd_capacity_bytes and not usage.ssd_on))
