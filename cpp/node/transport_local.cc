@@ -550,6 +550,7 @@ UsageReport LocalTransport::usage() {
       {"evictions", counters.evictions.load()},
       {"compacted_bytes", counters.moved_bytes.load()},
       {"kept_blocks", counters.restored_from_pool.load()},
+      {"kept_pool_waits", node_->warm_restart().pending() ? 1 : 0},
       {"held_bytes", node_->warm_restart().held_bytes()},
       {"removals", counters.removals.load()},
       {"corrupt", counters.corrupt.load()},

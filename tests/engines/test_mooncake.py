@@ -265,6 +265,25 @@ def test_a_removal_by_regex_fails_until_a_restarted_node_serves_its_ssd(tmp_path
             assert store.get("old") == b""
 
 
+@pytest.mark.slow
+def test_a_kept_pool_that_waits_undoes_no_upsert_and_no_removal_by_regex(tmp_path):
+    with Pool(tmp_path, "--state", str(tmp_path / "state")) as pool:
+        node = pool.node("", keep_pool=pool.holder())
+        with client(node.address) as store:
+            assert store.put_batch(["upserted", "matched", "other"], [b"old" * 20000] * 3) == 0
+        assert node.stop() == 0
+        with pool.master.paused():
+            node.start()
+            with client(node.address) as store:
+                assert store.upsert("upserted", b"new" * 20000) == 0
+                for number in range(512):  # These objects are twice as large as the pool.
+                    assert store.put(f"filler {number}", bytes(60000)) == 0
+                assert store.remove_by_regex("^matched") == -900
+        with client(node.address) as store:
+            until(lambda: store.remove_by_regex("^matched") == 1)
+            assert store.batch_is_exist(["upserted", "matched", "other"]) == [0, 0, 1]
+
+
 def test_a_removal_by_regex_fails_while_a_single_node_lacks_a_disk(tmp_path):
     disks = [tmp_path / "first", tmp_path / "second"]
     with NodeProcess(tmp_path, ssd=disks, ssd_capacity=128 * MIB) as node:

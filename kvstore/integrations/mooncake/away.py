@@ -18,6 +18,8 @@ def nodes_away(store: kvstore.Store, connection: Connection) -> set[str]:
 
     Raises KvstoreError, also if a node is silent.
     """
+    if store._native.usage().get("kept_pool_waits"):  # A cluster's figure sums those of its nodes.
+        return {f"a kept pool at {connection.address}"}
     if store._native.look_at_nodes(resolve_keys(store.spec, [])[0]) is None:
         return {connection.address} if _has_disk_off(store) else set()  # This is a single node.
     store._native.check_nodes()
