@@ -180,66 +180,77 @@ def test_a_rank_reads_alone_if_its_hosts_node_dies_while_blocks_arrive_there(tmp
 
 class TwoLoads(Pool):
     """Runs two loads of the same blocks in one store, which has one data connection to its host's
-    node. The first load is fetching the blocks, and the second waits for them.
+    node. The first load is fetching the blocks until the gate opens, and the second waits for them.
     """
 
     def start(self):
         address = f"127.0.0.1:{free_port()}"
-        self._gate = self.enter_context(Gate(address, delay_s=1))
-        os.unlink(self.node("far", listen=[address], advertise=self._gate.address).path)
+        self.gate = self.enter_context(Gate(address))
+        far = self.node("far", listen=[address], advertise=self.gate.address, hot_fraction=0)
+        os.unlink(far.path)
         self.node("", hot_fraction=0, connections_max=2)
-        put(self.store(address), 1)
+        self._writer, self._chain = self.store(address), 0
         until(self._connect, 90)
-        return self._leased_load(0), self._leased_load(1)
+        self._put_chain()
+        self.gate.is_open.clear()
+        self.gate.arrivals.clear()
+        fetching = self._load(0)
+        until(lambda: self.fetches() == (1, 0))
+        replies, leased = self.gate.replies, raw.type_of("Leased")
+        before, waiting = replies[leased], self._load(1)
+        until(lambda: replies[leased] > before)
+        return fetching, waiting
+
+    def fetches(self):
+        """Returns how often a load has fetched the blocks for all ranks, and for itself alone."""
+        return tuple(self.gate.arrivals[raw.type_of(name)] for name in ("Read", "Get"))
 
     def _connect(self):
         """A node with so few connections may refuse the session that shares its memory."""
         self._store = self.store(transport="auto", timeout_s=60)
-        shares = self.ranks_share() or self.ranks_share()
+        shares = self._ranks_share() or self._ranks_share()
         if not shares:
             self._store.close()
         return shares
 
-    def fetches(self):
-        return sum(self._gate.requests[raw.type_of(name)] for name in ("Get", "Read"))
+    def _ranks_share(self):
+        self._put_chain()
+        self.gate.arrivals.clear()
+        return self._load(0).wait().ok and self._load(1).wait().ok and self.fetches() == (1, 0)
 
-    def ranks_share(self):
-        """Loads the blocks for two ranks in turn, and returns whether the second fetched none."""
-        assert self._load(0).wait().ok
-        before = self.fetches()
-        assert self._load(1).wait().ok
-        return self.fetches() == before
+    def _put_chain(self):
+        """Each trial has a new chain, since an earlier one may have left copies on the node."""
+        self._chain += 1
+        put(self._writer, self._chain)
+        until(lambda: all(self._store.exists(keys_of(self._store, self._chain))))
 
     def _load(self, rank):
         store = self._store
-        keys = store._resolve(keys_of(store, 1))[0]
+        keys = store._resolve(keys_of(store, self._chain))[0]
         out = buffers_of(store.spec, np.zeros_like(bytes_of(1)), len(keys), writable=True)
         load = Transfer(store._transfers, out, lambda done: GetResult(*done.get_result(out)))
-        store._native.get_async(keys, out, 9 * 10**9, load, shared_by=(rank, 2))
-        return load
-
-    def _leased_load(self, rank):
-        replies, leased = self._gate.replies, raw.type_of("Leased")
-        before, load = replies[leased], self._load(rank)
-        until(lambda: replies[leased] > before)
+        # A load waits for a third of its timeout, which is less than the 5 s that a claim lasts.
+        store._native.get_async(keys, out, 13 * 10**9, load, shared_by=(rank, 2))
         return load
 
 
 def test_a_waiting_load_lets_another_publish_over_the_only_local_connection(tmp_path):
     with TwoLoads(tmp_path) as two:
-        loads, before = two.start(), two.fetches()
-        assert all(load.wait().ok for load in loads)
-        assert two.fetches() <= before + 1
-
-
-def test_a_cancelled_load_lets_others_fetch_its_blocks(tmp_path):
-    with TwoLoads(tmp_path) as two:
         loads = two.start()
-        for load in loads:
-            load.cancel()
-        for load in loads:
-            load.wait()
-        assert two.ranks_share()
+        two.gate.is_open.set()
+        assert all(load.wait().ok for load in loads)
+        assert two.fetches() == (1, 0)
+
+
+def test_a_cancelled_load_lets_others_fetch_its_blocks(tmp_path, set_timing):
+    set_timing(late_commit=5)
+    with TwoLoads(tmp_path) as two:
+        fetching, waiting = two.start()
+        fetching.cancel()
+        assert set(fetching.wait()) == {Status.CANCELLED}
+        two.gate.is_open.set()
+        assert waiting.wait().ok
+        assert two.fetches() == (2, 0)
 
 
 # Repeated loads would otherwise leave hot replicas on the near node, which outlive the far one.

@@ -12,13 +12,17 @@ import raw
 class Gate(contextlib.ExitStack):
     """Forwards connections to a server, and counts their messages. A Get passes only once `width`
     of them are in flight, so a transfer ends only if it keeps as many connections busy to its end.
-    Each Get or Read is held for `delay_s`.
+    Each Get or Read is held for `delay_s`, and for as long as `is_open` is cleared. `arrivals`
+    counts the requests before they are held.
     """
 
     def __init__(self, target, width=1, delay_s=0):
         super().__init__()
         self._delay_s = delay_s
         self.requests, self.replies, self.connections = Counter(), Counter(), 0
+        self.arrivals, self.is_open = Counter(), threading.Event()
+        self.is_open.set()
+        self.callback(self.is_open.set)
         self._target, self._all_in_flight = target.split(":"), threading.Barrier(width)
         self._door = self.enter_context(socket.create_server(("127.0.0.1", 0)))
         self.address = f"127.0.0.1:{self._door.getsockname()[1]}"
@@ -43,9 +47,11 @@ class Gate(contextlib.ExitStack):
 
     def _up(self, near, far):
         for kind, frame in _frames(near):
+            self.arrivals[kind] += 1
             if kind == raw.type_of("Get"):
                 self._all_in_flight.wait(60)
             if kind in (raw.type_of("Get"), raw.type_of("Read")):
+                self.is_open.wait(60)
                 time.sleep(self._delay_s)
             self.requests[kind] += 1
             far.sendall(frame)
