@@ -25,6 +25,15 @@ uint64_t bytes_timed(const GetOutcome& outcome, const Memories& into) {
   return std::accumulate(outcome.bytes.begin(), outcome.bytes.end(), uint64_t{0});
 }
 
+// A cancelled get has not looked everywhere, so it cannot call a block missing or unreachable.
+GetOutcome with_cancellation(GetOutcome outcome, const CallLimits& limits) {
+  if (!limits.is_cancelled()) return outcome;
+  for (Status& status : outcome.statuses) {
+    if (status == Status::kMiss || status == Status::kUnavailable) status = Status::kCancelled;
+  }
+  return outcome;
+}
+
 // ClusterLeases combines the leases that one lookup has taken on several nodes.
 struct ClusterLeases : LeaseBatch {
   struct Piece {
@@ -98,7 +107,7 @@ GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range
                               const CallLimits& limits) {
   map_.expire();
   if (!map_.await_known(map_.wait_of(limits)))
-    return GetOutcome::all(keys.size(), Status::kUnavailable);
+    return with_cancellation(GetOutcome::all(keys.size(), Status::kUnavailable), limits);
   GetOutcome outcome = GetOutcome::all(keys.size(), Status::kMiss);
   std::vector<Members> failed(keys.size());
   const bool parallel = total_bytes(blocks) >= kParallelBytes;
@@ -139,7 +148,8 @@ GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range
         sources.left.push_back(items[i]);
       }
     }
-    if (sources.left.empty() || early_end(limits) != Status::kOk) return outcome;
+    if (sources.left.empty() || early_end(limits) != Status::kOk)
+      return with_cancellation(std::move(outcome), limits);
     std::ranges::sort(sources.left);
   }
 }

@@ -8,6 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
+import raw
+from gate import Gate
 from nodes import MasterProcess, NodeProcess, assert_within, until
 from pool import CHAIN_BLOCKS, SPEC, Pool, bytes_of, keys_of, put, read
 from ports import free_port
@@ -145,3 +147,17 @@ def test_a_frozen_master_costs_one_match_its_turn(pool, set_timing, match_timeou
             held = store.match_prefix(keys_of(store, 1)).blocks
             assert_within(time.monotonic() - began, most_s)
             assert held == CHAIN_BLOCKS
+
+
+def test_a_get_that_is_cancelled_while_it_locates_its_blocks_says_so(pool):
+    node = pool.node("")
+    put(pool.store(), 1)
+    gate = pool.enter_context(Gate(pool.master.address))
+    store = pool.store(gate.address, timeout_s=60)
+    assert store.match_prefix(keys_of(store, 2)).answered
+    with pool.master.paused(), node.paused():
+        gate.arrivals.clear()
+        load = store.get_async(keys_of(store, 1), np.zeros_like(bytes_of(1)))
+        until(lambda: gate.arrivals[raw.type_of("Locate")] > 0)
+        load.cancel()
+        assert set(load.wait()) == {Status.CANCELLED}
