@@ -144,6 +144,8 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   // cancel_copies() has refused.
   const bool cancelled = pull.copy_epoch != node_.blocks().table.copy_epoch();
   pull.needs_retry |= status == Status::kMiss && (cancelled || !of_drain);
+  // The request's own delay makes a put look older, perhaps older than the removal before it.
+  pull.asks_again |= status == Status::kMiss && of_drain && block.put_again > 0;
   // A drain must find another node for a pin that has no room here, or fail.
   pull.needs_retry |= status == Status::kOutOfSpace && of_drain && block.kept;
   if (status != Status::kOk) return;
@@ -165,7 +167,11 @@ void Pulls::end(Pull pull, End end, const wire::Pulled& pulled, Nanos now) {
   if (end == End::kWhole) {
     pull.failovers = 0;
     pull.done.failed = pull.done.failed || pull.needs_retry;
-    pull.order.keys.erase(pull.order.keys.begin(), pull.order.keys.begin() + pulled.keys);
+    constexpr unsigned kRepeatsMax = 3;
+    if (!std::exchange(pull.asks_again, false) || ++pull.repeats > kRepeatsMax) {
+      pull.repeats = 0;
+      pull.order.keys.erase(pull.order.keys.begin(), pull.order.keys.begin() + pulled.keys);
+    }
     const Nanos of_source = std::clamp<Nanos>(pulled.pause, 0, timing.copies.pull_pause_max);
     paused_until_ = std::max(now + node_.replication().pace(bytes, now), pull.asked_at + of_source);
     if (pull.order.keys.empty()) return finish(pull);

@@ -44,6 +44,9 @@ class Pulls {
     uint64_t copy_epoch = 0;  // This is BlockTable::copy_epoch() at the start of the request.
     // needs_retry is true if some blocks could not be copied, and the master should retry them.
     bool needs_retry = false;
+    // `asks_again` requests the same blocks once more, and `repeats` counts those requests.
+    bool asks_again = false;
+    unsigned repeats = 0;
     bool has_other_paths() const { return order.paths.size() > 1; }
   };
   // Returns the earliest start time of the next pull, or kNever if the queue is empty.

@@ -5,13 +5,16 @@ import shutil
 import socket
 import time
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import pytest
 from command import run_process
+from gate import PULL, Gate
 from journals import limit_file_size
 from nodes import MIB, NodeProcess, until
 from pool import BLOCK_BYTES, CHAIN_BLOCKS, SPEC, Pool, bytes_of, keys_of, put, read
+from ports import free_port
 
 import kvstore
 import kvstore.master.kvstore_pb2 as pb
@@ -349,6 +352,28 @@ def test_routers_replicate_by_grpc(pool):
                 master.Replicate(pb.ReplicateRequest(keys=keys, **wrong))
             assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
         until(lambda: len(master.ListNamespaces(pb.ListNamespacesRequest()).namespaces) == 1)
+
+
+def test_a_drain_asks_again_if_a_delay_makes_a_put_look_older_than_its_removal(pool):
+    address = f"127.0.0.1:{free_port()}"
+    gate = pool.enter_context(Gate(address))
+    source, destination = pool.node("a", listen=[address], advertise=gate.address), pool.node("b")
+    stores = [pool.store(address), pool.store(destination.address)]
+    began = time.monotonic()
+    for store in stores:
+        put(store, 1)
+        assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
+    time.sleep(0.2)  # A request that is not held takes less than this.
+    put(stores[0], 1)
+    between_s = time.monotonic() - began
+    gate.is_open.clear()
+    with ThreadPoolExecutor(1) as thread:
+        drain = thread.submit(run_process, "drain", address)
+        until(lambda: gate.arrivals[PULL] > 0)
+        time.sleep(between_s)
+        gate.is_open.set()
+        assert drain.result().returncode == 0, source.log()
+    assert read(stores[1], 1) == CHAIN_BLOCKS
 
 
 def test_a_block_that_was_removed_and_put_again_is_drained_like_any_other(pool):

@@ -8,11 +8,13 @@ from collections import Counter
 
 import raw
 
+PULL = next(int(number) for number, name, _ in raw.listings() if name == "Pull")  # Wire 1 lacks it.
+
 
 class Gate(contextlib.ExitStack):
     """Forwards connections to a server, and counts their messages. A Get passes only once `width`
     of them are in flight, so a transfer ends only if it keeps as many connections busy to its end.
-    Each Get or Read is held for `delay_s`, and for as long as `is_open` is cleared. `arrivals`
+    Each Get, Read or Pull is held for `delay_s`, and for as long as `is_open` is clear. `arrivals`
     counts the requests before they are held.
     """
 
@@ -50,7 +52,7 @@ class Gate(contextlib.ExitStack):
             self.arrivals[kind] += 1
             if kind == raw.type_of("Get"):
                 self._all_in_flight.wait(60)
-            if kind in (raw.type_of("Get"), raw.type_of("Read")):
+            if kind in (raw.type_of("Get"), raw.type_of("Read"), PULL):
                 self.is_open.wait(60)
                 time.sleep(self._delay_s)
             self.requests[kind] += 1
