@@ -9,6 +9,7 @@ new blocks. An unreachable store results in a miss. Only one thread may use a ca
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import itertools
 import json
@@ -30,7 +31,8 @@ from kvstore.integrations.connection import (
     Warnings,
     token_of_environment,
 )
-from kvstore.integrations.weights import model_name
+from kvstore.integrations.remote_code import code_digest, remote_classes
+from kvstore.integrations.weights import model_name, private_name
 
 _log = logging.getLogger("kvstore.transformers")
 _SAMPLES: Final = 256  # The fingerprint samples about this many values of each weight tensor.
@@ -359,13 +361,24 @@ def _looks_padded(input_ids: Any, setting: Callable[[str], Any]) -> bool:
     return not (tokens("pad_token_id") - tokens("eos_token_id")).isdisjoint(input_ids[0].tolist())
 
 
+@functools.lru_cache(maxsize=16)
+def _own_code(classes: frozenset[type]) -> str:
+    """Identifies the classes that a model has from its checkpoint's own code."""
+    if not (digest := code_digest(classes)):
+        _log.warning("the files of the model's own code are gone, so no other process gets its KV")
+    return f"{sorted(kind.__qualname__ for kind in classes)} {digest or private_name()}"
+
+
 def _fingerprint(model: Any) -> bytes:
-    """Hashes the model's configuration and a sample of every weight tensor.
+    """Hashes the configuration, the checkpoint's own code and a sample of every weight tensor.
 
     Sampling is enough because training changes nearly every value.
     """
     about = {name: value for name, value in model.config.to_dict().items() if name not in _VOLATILE}
     digest = hashlib.sha256(json.dumps(about, sort_keys=True, default=str).encode())
+    parts = (part for module in model.modules() for part in (module, vars(module).get("config")))
+    if classes := remote_classes({type(part) for part in parts}):
+        digest.update(_own_code(classes).encode())
     samples: dict[Any, list[Any]] = {}
     for name, weight in itertools.chain(model.named_parameters(), model.named_buffers()):
         if weight.is_meta:

@@ -89,11 +89,6 @@ def reads_tokenizer(fields: Mapping[str, Any]) -> bool:
     return any(part.get("engram_compressed_vocab_size") for part in parts)
 
 
-def is_remote_code(kind: type) -> bool:
-    """Returns whether transformers has imported this class from a checkpoint or a repository."""
-    return kind.__module__.startswith("transformers_modules.")
-
-
 def model_name(named: str) -> str:
     """Returns the last component of a model's folder or repository name.
 

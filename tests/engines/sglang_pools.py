@@ -407,7 +407,17 @@ def check_a_checkpoints_code_counts_only_if_sglang_runs_it():
             given = {"model_impl": "transformers", "json_model_override_args": json.dumps(fields)}
             serving(model_path=str(folder), **given)
             overridden.add(identify("named")[1].fingerprint)
-    assert [len(seen) for seen in (*found.values(), overridden)] == [1, 2, 2]
+        nested, fields["auto_map"] = set(), {"AutoModel": "code/own.Own"}
+        folder = folder.with_name("nested_code")  # SGLang caches a configuration by its path.
+        transformers.LlamaConfig(**fields).save_pretrained(folder)
+        (folder / "helper.py").touch()
+        (folder / "code").mkdir()
+        for body in ("pass", "edited = True", "pass"):
+            code = f"from transformers import LlamaModel\nclass Own(LlamaModel):\n    {body}\n"
+            (folder / "code" / "own.py").write_text(code)
+            serving(model_path=str(folder), model_impl="transformers")
+            nested.add(identify("named")[1].fingerprint)
+    assert [len(seen) for seen in (*found.values(), overridden, nested)] == [1, 2, 2, 2]
 
 
 def check_a_configurations_code_counts_only_if_sglang_runs_it():

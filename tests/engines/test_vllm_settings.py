@@ -151,17 +151,19 @@ def test_the_weights_of_a_checkpoint_that_the_configuration_names_count(tmp_path
     assert found[0] == found[2] != found[1]
 
 
-def test_a_checkpoints_code_counts_only_if_vllm_runs_it(tmp_path):
+@pytest.mark.parametrize("module", ["own", "code/own"])
+def test_a_checkpoints_code_counts_only_if_vllm_runs_it(tmp_path, module):
     with Engine(tmp_path, model=None) as python:
         python.check(module="vllm_fakes", function="keep_remote_code_in", folder=str(tmp_path))
         config = shutil.copytree(python.make(model="llama"), tmp_path / "llama") / "config.json"
-        own = {"auto_map": {"AutoModel": "own.Own"}}
+        own = {"auto_map": {"AutoModel": f"{module}.Own"}}
+        config.with_name("code").mkdir()
         config.write_text(json.dumps(json.loads(config.read_text()) | own))
         weights = partial(python.check, function="weights_in", model_impl="transformers")
         found = {False: set(), True: set()}
         for body in ("pass", "edited = True", "pass"):
             code = f"from transformers import LlamaModel\nclass Own(LlamaModel):\n    {body}\n"
-            config.with_name("own.py").write_text(code)
+            (config.parent / f"{module}.py").write_text(code)
             for trusted, seen in found.items():
                 seen.add(weights(folder=str(config.parent), trust_remote_code=trusted))
     assert [len(seen) for seen in found.values()] == [1, 2]
@@ -189,8 +191,33 @@ def test_constants_and_properties_of_a_checkpoints_config_class_count_as_its_fie
         )
         read = ("bias = False", "bias = property(lambda self: True)", "attribute_map = {'a': 'b'}")
         read += ("scales = {(0, 1): {'a', 'b'}, 'rest': 2}",)  # JSON cannot hold this one.
+        # These values differ between processes or folders.
+        read += ("norms = {'rms': lambda x: x}", "norms = {'rms': lambda x: 2 * x}")
+        read += ("words = property(lambda self: f'{self.name_or_path}/words.txt')",)
+        hook = "def __getattr__(self, name): return {} if name == 'bias' else object().missing"
+        read += (hook.format(True), hook.format(False))
         assert len({weights(body) for body in unread}) == 1
         assert len({weights(body) for body in ("pass", *read, *read)}) == 1 + len(read)
+
+
+def test_a_config_class_in_another_repository_counts_for_a_checkpoints_own_model(tmp_path):
+    with Engine(tmp_path, model=None) as python:
+        python.check(module="vllm_fakes", function="keep_remote_code_in", folder=str(tmp_path))
+        base, found = python.make(model="llama"), []
+        (other := tmp_path / "other").mkdir()
+        own = {"auto_map": {"AutoConfig": f"{other}--scales.Scales", "AutoModel": "own.Own"}}
+        for number, scale in enumerate((1, 2, 1)):
+            # vLLM caches a configuration by its path.
+            folder = shutil.copytree(base, tmp_path / str(number) / "llama")
+            config = folder / "config.json"
+            config.write_text(json.dumps(json.loads(config.read_text()) | own))
+            code = "from transformers import LlamaModel\nclass Own(LlamaModel): pass\n"
+            (folder / "own.py").write_text(code)
+            code = "from transformers import LlamaConfig\nclass Scales(LlamaConfig):\n"
+            (other / "scales.py").write_text(f"{code}    def scale(self): return {scale}\n")
+            given = {"trust_remote_code": True, "model_impl": "transformers"}
+            found.append(python.check(function="weights_in", folder=str(folder), **given))
+    assert found[0] == found[2] != found[1]
 
 
 def test_later_releases_ignore_unloaded_files_and_the_spelling_of_a_dtype(tmp_path):

@@ -3,9 +3,11 @@ Python.
 """
 
 import os
+import shutil
 import signal
 import time
 from contextlib import contextmanager
+from pathlib import Path
 from unittest import mock
 
 import torch
@@ -15,6 +17,7 @@ from transformers import (
     AutoModelForImageTextToText,
     GenerationConfig,
 )
+from vllm_fakes import keep_remote_code_in
 from vllm_models import COMMON, CONFIGS
 
 import kvstore
@@ -76,6 +79,34 @@ def other_weights_and_salts_miss():
         assert [answer(cache, model, ids) for _ in range(2)] == [0, 96]
         model.config.rms_norm_eps = 0.1
         assert answer(cache, model, ids) == 0
+
+
+def own_code_is_in_the_keys(address, root):
+    code = (
+        "from transformers import LlamaForCausalLM\nfrom .scales import SCALE\n"
+        "class Own(LlamaForCausalLM):\n    def __init__(self, config):\n"
+        "        super().__init__(config)\n"
+        "        self.model.layers[0].self_attn.scaling *= SCALE\n"
+    )
+    keep_remote_code_in(copies := f"{root}/modules")
+
+    def load(copy, scale, trusted=True):
+        model, folder = make("llama"), Path(root, copy, "llama")
+        model.config.auto_map = {"AutoModelForCausalLM": "own.Own"}
+        model.save_pretrained(folder)
+        (folder / "own.py").write_text(code)
+        (folder / "scales.py").write_text(f"SCALE = {scale}")
+        return AutoModelForCausalLM.from_pretrained(folder, trust_remote_code=trusted)
+
+    def cached(model):
+        with PrefixCache(model, address, wait=True) as cache:
+            return answer(cache, model, prompt(100))
+
+    models = [load("first", 2), load("copy", 2), load("edited", 3), load("built-in", 2, False)]
+    assert [cached(model) for model in models] == [0, 96, 0, 0]
+    without_files = [load("fourth", 4), load("fifth", 5)]
+    shutil.rmtree(copies)
+    assert [cached(model) for model in without_files * 2] == [0, 0, 96, 96]
 
 
 def make_seeing(name):

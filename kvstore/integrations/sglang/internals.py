@@ -10,17 +10,15 @@ import contextlib
 import functools
 import gc
 import hashlib
-import inspect
 import re
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Final
 
 from kvstore.errors import InvalidArgument
+from kvstore.integrations.remote_code import place_of, remote_classes
 from kvstore.integrations.sglang.settings import is_harmless_loader_config
 from kvstore.integrations.sglang.versions import SGLANG, is_oldest
-from kvstore.integrations.weights import is_remote_code
 
 # These load formats are known to read the weight files in the model's folder.
 _FOLDER_FORMATS: Final = (
@@ -105,8 +103,8 @@ def tokenizer_source() -> tuple[str, str | None]:
     return get_serving().tokenizer_path or get_model().model_path, get_model().revision
 
 
-def own_code() -> str:
-    """Returns the folder or repository of the model's code, if SGLang runs a checkpoint's own.
+def own_code() -> tuple[str, str] | None:
+    """Returns the `place_of` the model's code, if SGLang runs a checkpoint's own.
 
     SGLang builds such a model from the default branch, with or without --trust-remote-code.
     """
@@ -117,23 +115,15 @@ def own_code() -> str:
     config = process_model_config()
     named = (getattr(config.hf_config, "auto_map", None) or {}).get("AutoModel")
     if not named or get_resolved_model_impl(config) != ModelImpl.TRANSFORMERS:
-        return ""
-    return str(named.rpartition("--")[0] or config.model_path)
+        return None
+    return place_of(named, config.model_path)
 
 
-def config_code() -> list[Path]:
-    """Returns the files of the configuration's class, if the checkpoint names a class of its own.
-
-    These are the copies that transformers has imported, from whichever repository and revision.
-    """
+def own_config_classes() -> frozenset[type]:
+    """Returns the classes of the model's configuration that are a checkpoint's own code."""
     from sglang.srt.runtime_context import process_model_config
-    from transformers.dynamic_module_utils import get_relative_import_files
 
-    kind = type(process_model_config().hf_config)
-    if not is_remote_code(kind):
-        return []
-    module = inspect.getfile(kind)
-    return sorted({Path(each) for each in (module, *get_relative_import_files(module))})
+    return remote_classes([type(process_model_config().hf_config)])
 
 
 def weight_version() -> str:

@@ -8,14 +8,15 @@ from typing import Any, Final
 
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import unknown_settings
+from kvstore.integrations.remote_code import code_digest
 from kvstore.integrations.sglang.internals import (
     Weights,
     arguments,
-    config_code,
     gpu,
     lora_facts,
     model_fields,
     own_code,
+    own_config_classes,
     resolved_dtype,
     served_weights,
     sglang_version,
@@ -37,7 +38,6 @@ from kvstore.integrations.weights import (
     Identity,
     choice_facts,
     files_digest,
-    fingerprint,
     identity_of,
     model_name,
     private_name,
@@ -136,10 +136,10 @@ def _files_besides_weights(path: str, revision: str | None) -> list[tuple[str, s
     if (digest or "engram" in config) and reads_tokenizer(model_fields()):
         found.append(("tokenizer.json", digest))
     if "auto_map" in config and (code := own_code()):
-        found.append(("own code", _files_digest(code, None, "*.py")))
-    if "auto_map" in config and (files := config_code()):
-        digests = (files_digest(file.parent, file.name) for file in files)
-        found.append(("the configuration's code", fingerprint(None, *digests)))
+        repository, pattern = code
+        found.append(("own code", _files_digest(repository, None, pattern)))
+    if "auto_map" in config and (classes := own_config_classes()):
+        found.append(("configuration class", code_digest(classes)))
     return found
 
 

@@ -22,6 +22,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from kvstore.integrations.releases import Releases, minor_of
+from kvstore.integrations.remote_code import place_of
 
 _CONNECTORS: Final = "vllm.distributed.kv_transfer.kv_connector"
 _SPECS: Final = "vllm.v1.kv_cache_interface"
@@ -252,16 +253,16 @@ def moe_backend(vllm_config: Any) -> str:
     return str(vllm_config.kernel_config.moe_backend)
 
 
-def own_code(model_config: Any) -> str:
-    """Returns the folder or repository of the model's code, if vLLM runs a checkpoint's own.
+def own_code(model_config: Any) -> tuple[str, str] | None:
+    """Returns the `place_of` the model's code, if vLLM runs a checkpoint's own.
 
     vLLM builds such a model from the default branch, whatever --revision and --code-revision say.
     """
     config = model_config.hf_config
     named = (getattr(config, "auto_map", None) or {}).get("AutoModel")
     if not (named and model_config.trust_remote_code and model_config.using_transformers_backend()):
-        return ""
-    return str(named.rpartition("--")[0] or config.name_or_path or model_config.model)
+        return None
+    return place_of(named, config.name_or_path or model_config.model)
 
 
 def other_implementation(model_config: Any) -> str:

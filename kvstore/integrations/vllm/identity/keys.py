@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,6 +13,7 @@ from vllm.logger import init_logger
 
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import VLLM
+from kvstore.integrations.remote_code import code_digest, remote_classes
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.identity.loaders import why_unknown
 from kvstore.integrations.vllm.identity.processor import (
@@ -27,7 +29,6 @@ from kvstore.integrations.weights import (
     files_digest,
     fingerprint,
     identity_of,
-    is_remote_code,
     model_name,
     private_name,
     reads_tokenizer,
@@ -42,6 +43,11 @@ _UNREAD_CONSTANTS: Final = (
     *("_", "model_type", "keys_to_ignore_at_inference", "is_composition", "sub_configs"),
     *("base_model_", "base_config_key", "has_no_defaults_at_init"),
 )
+# A config class with one of these methods can make up the value of any field.
+_FIELD_HOOKS: Final = frozenset(("__getattr__", "__getattribute__"))
+# The `repr` of a function or a plain object has an address, which differs between processes.
+_ADDRESS: Final = re.compile(r" at 0x[0-9a-f]+(?=>)")
+_NO_ADDRESS: Final = " at an address"
 _MEDIA_SETTINGS: Final = (
     *("mm_processor_kwargs", "media_io_kwargs", "video_pruning_rate"),
     *("mm_encoder_attn_dtype", "mm_encoder_fp8_scale_path"),
@@ -62,7 +68,8 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     if internals.draft_keeps_kv(vllm_config):
         loaders.append(internals.draft_load_config(vllm_config))
     config, version = _config_text(model), internals.version()
-    besides = _files_besides_weights(model, json.loads(config))
+    of_class = _class_fields(model.hf_config)
+    besides = _files_besides_weights(model, json.loads(config), of_class)
     if not named:
         besides += _other_checkpoints(model, load)
     doubts = [why_unknown(loader) for loader in loaders]
@@ -79,7 +86,7 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     if reads_tokenizer(json.loads(config)) and model.tokenizer != model.model:
         more += setting_facts(_logged([f"--tokenizer={model.tokenizer}"]))
     more += besides
-    more += setting_facts(_class_fields(model.hf_config))
+    more += setting_facts(of_class)
     more += [("vLLM's release", fact) for fact in VLLM.namespace_facts(version)]
     more += setting_facts(_logged(separating_settings(vllm_config)))
     if internals.draft_keeps_kv(vllm_config):
@@ -110,7 +117,9 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     return Identity(found.fingerprint, config_facts("config", json.loads(config)) | found.facts)
 
 
-def _files_besides_weights(model: Any, fields: dict[str, Any]) -> list[tuple[str, str]]:
+def _files_besides_weights(
+    model: Any, fields: dict[str, Any], class_fields: list[str]
+) -> list[tuple[str, str]]:
     """Returns the name and digest of other files that decide the KV of text.
 
     The digest is "" if the scheduler's host lacks the files.
@@ -121,7 +130,13 @@ def _files_besides_weights(model: Any, fields: dict[str, Any]) -> list[tuple[str
         internals.cache_hub_file(*where)
         found.append(("tokenizer.json", _files_digest(*where)))
     if code := internals.own_code(model):
-        found.append(("own code", _files_digest(code, None, "*.py")))
+        repository, pattern = code
+        found.append(("own code", _files_digest(repository, None, pattern)))
+    classes = remote_classes(type(part) for _, part in _config_parts(model.hf_config))
+    hooked = any(_FIELD_HOOKS.intersection(vars(kind)) for kind in classes)
+    # Values alone cannot describe such a class, nor one whose methods a model's own code may call.
+    if classes and (code or hooked or any(_NO_ADDRESS in field for field in class_fields)):
+        found.append(("configuration class", code_digest(classes)))
     return found
 
 
@@ -181,39 +196,48 @@ def _overrides(model: Any) -> list[str]:
     return [f"{name}={value!r}" for name, value in settings.items() if value]
 
 
-def _class_fields(config: Any, path: str = "config") -> list[str]:
+def _config_parts(config: Any, path: str = "config") -> Iterator[tuple[str, Any]]:
+    """Yields a configuration and those within it, each with its dotted path."""
+    yield path, config
+    for name, part in sorted(vars(config).items()):
+        if isinstance(part, PretrainedConfig):
+            yield from _config_parts(part, f"{path}.{name}")
+
+
+def _class_fields(config: Any) -> list[str]:
     """Returns `name=value` for each constant and property of a checkpoint's own config class.
 
     A model reads them like other fields, but `to_dict` leaves them out.
     """
-    names = {name for kind in type(config).__mro__ if is_remote_code(kind) for name in vars(kind)}
     found = []
-    for name in sorted(names - set(vars(config))):
-        if name.startswith(_UNREAD_CONSTANTS):
-            continue
-        try:
-            value = getattr(config, name)
-        except Exception:  # The model cannot read a property that fails either.
-            continue
-        if not callable(value):
-            found.append(f"{path}.{name}={_as_text(value)}")
-    for name, part in sorted(vars(config).items()):
-        if isinstance(part, PretrainedConfig):
-            found += _class_fields(part, f"{path}.{name}")
+    for path, part in _config_parts(config):
+        names = {name for kind in remote_classes([type(part)]) for name in vars(kind)}
+        for name in sorted(names - set(vars(part))):
+            if name.startswith(_UNREAD_CONSTANTS):
+                continue
+            try:
+                value = getattr(part, name)
+            except Exception:  # The model cannot read a property that fails either.
+                continue
+            if not callable(value):
+                found.append(f"{path}.{name}={_as_text(value, config.name_or_path)}")
     return found
 
 
-def _as_text(value: object) -> str:
+def _as_text(value: object, folder: str) -> str:
     """Returns a text for `value` that is the same in every process, and for every model folder."""
     if isinstance(value, PretrainedConfig):
-        return _as_text(_without_paths(value.to_dict()))
+        return _as_text(_without_paths(value.to_dict()), folder)
     if isinstance(value, dict):
-        value = {f"{_as_text(key)}: {_as_text(each)}" for key, each in value.items()}
+        pairs = (_as_text(pair, folder) for pair in value.items())
+        return f"{{{', '.join(sorted(pairs))}}}"
     if isinstance(value, set | frozenset):
-        return f"{{{', '.join(sorted(map(_as_text, value)))}}}"
+        return f"{{{', '.join(sorted(_as_text(each, folder) for each in value))}}}"
     if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_as_text, value))}]"
-    return repr(value)
+        return f"[{', '.join(_as_text(each, folder) for each in value)}]"
+    if folder and isinstance(value, str | Path) and Path(value).is_relative_to(folder):
+        return f"the model's {Path(value).relative_to(folder)}"
+    return _ADDRESS.sub(_NO_ADDRESS, repr(value))
 
 
 def _without_paths(fields: Any) -> Any:
