@@ -188,6 +188,7 @@ def test_constants_and_properties_of_a_checkpoints_config_class_count_as_its_fie
             "keys_to_ignore_at_inference = ['past_key_values']",
             "def check(self): pass",
             "broken = property(lambda self: 1 / 0)",
+            "def to_dict(self): return super().to_dict()",
         )
         read = ("bias = False", "bias = property(lambda self: True)", "attribute_map = {'a': 'b'}")
         read += ("scales = {(0, 1): {'a', 'b'}, 'rest': 2}",)  # JSON cannot hold this one.
@@ -196,6 +197,13 @@ def test_constants_and_properties_of_a_checkpoints_config_class_count_as_its_fie
         read += ("words = property(lambda self: f'{self.name_or_path}/words.txt')",)
         hook = "def __getattr__(self, name): return {} if name == 'bias' else object().missing"
         read += (hook.format(True), hook.format(False))
+        text = "def get_text_config(self, *_, **__): return LlamaConfig(**self.to_dict() | {})"
+        read += (text.format({"rms_norm_eps": 0.1}), text.format({"rms_norm_eps": 0.2}))
+        hidden = (
+            "def __init__(self, **given): super().__init__(**given); self.bias = {}\n"
+            "    def to_dict(self): fields = super().to_dict(); del fields['bias']; return fields"
+        )
+        read += (hidden.format(2), hidden.format(3))
         assert len({weights(body) for body in unread}) == 1
         assert len({weights(body) for body in ("pass", *read, *read)}) == 1 + len(read)
 

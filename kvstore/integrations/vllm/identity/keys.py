@@ -42,9 +42,10 @@ _VOLATILE: Final = ("transformers_version", "_name_or_path")
 _UNREAD_CONSTANTS: Final = (
     *("_", "model_type", "keys_to_ignore_at_inference", "is_composition", "sub_configs"),
     *("base_model_", "base_config_key", "has_no_defaults_at_init"),
+    *("ignore_keys_at_rope_validation", "distributed_config"),
 )
 # A config class with one of these methods can make up the value of any field.
-_FIELD_HOOKS: Final = frozenset(("__getattr__", "__getattribute__"))
+_FIELD_HOOKS: Final = frozenset(("__getattr__", "__getattribute__", "get_text_config"))
 # The `repr` of a function or a plain object has an address, which differs between processes.
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-f]+(?=>)")
 _NO_ADDRESS: Final = " at an address"
@@ -205,14 +206,16 @@ def _config_parts(config: Any, path: str = "config") -> Iterator[tuple[str, Any]
 
 
 def _class_fields(config: Any) -> list[str]:
-    """Returns `name=value` for each constant and property of a checkpoint's own config class.
+    """Returns `name=value` for what `to_dict` leaves out of a checkpoint's own config class.
 
-    A model reads them like other fields, but `to_dict` leaves them out.
+    These are its constants, its properties and any dropped fields. A model can read them all.
     """
     found = []
     for path, part in _config_parts(config):
-        names = {name for kind in remote_classes([type(part)]) for name in vars(kind)}
-        for name in sorted(names - set(vars(part))):
+        if not (classes := remote_classes([type(part)])):
+            continue
+        names = {name for holder in (part, *classes) for name in vars(holder)}
+        for name in sorted(names - set(part.to_dict())):
             if name.startswith(_UNREAD_CONSTANTS):
                 continue
             try:
