@@ -280,7 +280,9 @@ def test_a_kept_pool_that_waits_undoes_no_upsert_and_no_removal_by_regex(tmp_pat
                     assert store.put(f"filler {number}", bytes(60000)) == 0
                 assert store.remove_by_regex("^matched") == -900
         with client(node.address) as store:
-            until(lambda: store.remove_by_regex("^matched") == 1)
+            # A call during which the pool returns would remove the match, and still report -900.
+            until(lambda: store.remove_by_regex("^nothing") == 0)
+            assert store.remove_by_regex("^matched") == 1
             assert store.batch_is_exist(["upserted", "matched", "other"]) == [0, 0, 1]
 
 
