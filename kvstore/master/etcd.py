@@ -124,9 +124,13 @@ class EtcdState:
         if not writes:
             with self._unless_full():
                 self._post("kv/txn", {"success": [self._count_write()]})
+        # A restore can bring back this master's earlier count. The next sync then replaces it.
+        counts = {(self._name_in(kv, "masters"), int(_value_in(kv))) for kv in masters}
+        if self._published not in counts:
+            self._published = ("", 0)
         # Check whether another master sees more nodes than this one.
         # When etcd is full, the masters cannot update their node counts, so ignore those counts.
-        if self._refusal or all(int(_value_in(kv)) <= nodes for kv in masters):
+        if self._refusal or all(count <= nodes for _, count in counts):
             self._last_caught_up_ns = began
         behind = began - self._last_caught_up_ns > int(_core.timing_s("etcd_behind") * 1e9)
         if not leader and not behind and not self._refusal:

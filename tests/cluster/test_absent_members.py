@@ -4,7 +4,7 @@ import json
 import shutil
 import time
 import urllib.error
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -261,16 +261,24 @@ def test_a_disk_that_its_nodes_pool_has_run_without_brings_nothing_back(cluster,
 def test_a_restore_revives_no_forgotten_member(cluster):
     node, store = with_chains(cluster, ssd=True)
     etcd, data = cluster.etcd, cluster.folder / "etcd"
+
+    def nodes_heard():
+        entries = etcd.post("kv/range", key="AA==", range_end="AA==")["kvs"]
+        return {b64decode(kv["value"]) for kv in entries if b"/masters/" in b64decode(kv["key"])}
+
+    until(lambda: nodes_heard() == {b"1"})
     with etcd.paused():
         shutil.copytree(data, cluster.folder / "snapshot")
     node.kill()
     cluster.forget(node)
     store.remove(keys_of(store, 1))
+    until(lambda: nodes_heard() == {b"0"})  # The restore brings the masters' old counts back.
     etcd.kill()
     shutil.rmtree(data)
     (cluster.folder / "snapshot").rename(data)
     etcd.start()
     until(lambda: any("etcd has lost data" in master.log() for master in cluster.masters))
+    until(lambda: nodes_heard() == {b"0"})  # Otherwise each master would yield to the others.
     for master in cluster.masters:
         until(lambda at=master.address: succeeds(lambda: cluster.store(at).remove(["a key"])))
     assert [members(master) for master in cluster.masters] == [{}, {}]
