@@ -136,6 +136,7 @@ class Scene:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(660)  # The scene needs much CPU time, and has its own limit of 600 s.
 @pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.long) for n in (2, 3, 4))])
 def test_no_request_is_refused_while_an_engine_has_room_and_chats_keep_theirs(
     monkeypatch: pytest.MonkeyPatch, seed: int
