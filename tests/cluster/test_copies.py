@@ -376,6 +376,24 @@ def test_a_drain_asks_again_if_a_delay_makes_a_put_look_older_than_its_removal(p
     assert read(stores[1], 1) == CHAIN_BLOCKS
 
 
+def test_a_drain_fails_while_a_slow_link_makes_a_pinned_put_look_older_than_its_removal(pool):
+    address = f"127.0.0.1:{free_port()}"
+    gate = pool.enter_context(Gate(address))
+    _, destination = pool.node("a", listen=[address], advertise=gate.address), pool.node("b")
+    stores = [pool.store(address), pool.store(destination.address)]
+    began = time.monotonic()
+    for store in stores:
+        put(store, 1)
+        assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
+    put(stores[0], 1)
+    gate.delay_s = time.monotonic() - began
+    assert stores[0].pin(keys_of(stores[0], 1), keep=True) == CHAIN_BLOCKS
+    pool.barrier()
+    done = run_process("drain", address)
+    assert done.returncode == 2
+    assert "copies from it have failed" in done.stderr
+
+
 def test_a_block_that_was_removed_and_put_again_is_drained_like_any_other(pool):
     source, destination = pool.node("a"), pool.node("b")
     store = pool.store()

@@ -20,7 +20,7 @@ class Gate(contextlib.ExitStack):
 
     def __init__(self, target, width=1, delay_s=0):
         super().__init__()
-        self._delay_s = delay_s
+        self.delay_s = delay_s
         self.requests, self.replies, self.connections = Counter(), Counter(), 0
         self.arrivals, self.is_open = Counter(), threading.Event()
         self.is_open.set()
@@ -54,7 +54,7 @@ class Gate(contextlib.ExitStack):
                 self._all_in_flight.wait(60)
             if kind in (raw.type_of("Get"), raw.type_of("Read"), PULL):
                 self.is_open.wait(60)
-                time.sleep(self._delay_s)
+                time.sleep(self.delay_s)
             self.requests[kind] += 1
             far.sendall(frame)
         far.shutdown(socket.SHUT_WR)
