@@ -10,6 +10,7 @@ from command import run_process
 from vllm_engine import (
     HAS_TIER,
     NEEDS_VLLM,
+    RELEASE,
     Engine,
     assert_same,
     offloading,
@@ -206,6 +207,27 @@ def test_constants_and_properties_of_a_checkpoints_config_class_count_as_its_fie
         read += (hidden.format(2), hidden.format(3))
         assert len({weights(body) for body in unread}) == 1
         assert len({weights(body) for body in ("pass", *read, *read)}) == 1 + len(read)
+
+
+@pytest.mark.parametrize("method", ["draft_model", "eagle"])
+def test_the_config_class_of_a_draft_counts_like_that_of_its_model(tmp_path, method):
+    with Engine(tmp_path, model=None, v2=RELEASE > 33) as python:
+        python.check(module="vllm_fakes", function="keep_remote_code_in", folder=str(tmp_path))
+        model, found = python.make(model="llama"), []
+        hook = "def __getattr__(self, name): return {} if name == 'bias' else object().missing"
+        bodies = ("pass", "bias = True", "bias = False", hook.format(True), hook.format(False))
+        for number, body in enumerate(bodies * 2):
+            # vLLM caches a configuration by its path.
+            draft = shutil.copytree(model, tmp_path / str(number) / "draft")
+            config, own = draft / "config.json", {"auto_map": {"AutoConfig": "own.Own"}}
+            config.write_text(json.dumps(json.loads(config.read_text()) | own))
+            code = f"from transformers import LlamaConfig\nclass Own(LlamaConfig):\n    {body}\n"
+            (draft / "own.py").write_text(code)
+            speculation = {"method": method, "model": str(draft), "num_speculative_tokens": 1}
+            given = {"speculative_config": speculation, "trust_remote_code": True}
+            found.append(python.check(function="weights_in", folder=model, draft="one", **given))
+    assert len(set(found)) == len(bodies)
+    assert found[: len(bodies)] == found[len(bodies) :]
 
 
 def test_a_config_class_in_another_repository_counts_for_a_checkpoints_own_model(tmp_path):

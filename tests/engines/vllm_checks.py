@@ -225,12 +225,12 @@ def weights_differ(folder, version=None, **changes):
         return len({weights_of(config, "").fingerprint for config in configs}) == 2
 
 
-def weights_in(folder, **arguments):
+def weights_in(folder, draft="", **arguments):
     """Returns the weights' fingerprint of an engine with these arguments."""
     from kvstore.integrations.vllm.identity.keys import weights_of
 
     config = EngineArgs(model=folder, skip_tokenizer_init=True, **arguments).create_engine_config()
-    return weights_of(config, "").fingerprint
+    return weights_of(config, "", draft).fingerprint
 
 
 def processor_digest_of(folder, **arguments):

@@ -100,7 +100,7 @@ VENDOR_MODULES = {
     "vllm": r"integrations\.vllm\.[\w.]+",
     "sglang": r"integrations\.sglang\.(internals|backend)",
     "msgspec": r"integrations\.sglang\.internals",
-    "transformers": r"integrations\.(transformers\w*|vllm\.identity\.keys|remote_code)",
+    "transformers": r"integrations\.(transformers\w*|vllm\.identity\.config_class|remote_code)",
     "huggingface_hub": r"integrations\.(vllm\.identity\.\w+|sglang\.weights)|replay\.model_files",
     "tokenizers": r"replay\.trace\.text",
     "modelscope": r"integrations\.vllm\.identity\.\w+",

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
-from transformers import PretrainedConfig
 from vllm.logger import init_logger
 
 from kvstore.errors import InvalidArgument
 from kvstore.integrations.releases import VLLM
-from kvstore.integrations.remote_code import code_digest, remote_classes
+from kvstore.integrations.remote_code import code_digest
 from kvstore.integrations.vllm import internals
+from kvstore.integrations.vllm.identity.config_class import (
+    VOLATILE,
+    class_fields,
+    deciding_classes,
+    without_paths,
+)
 from kvstore.integrations.vllm.identity.loaders import why_unknown
 from kvstore.integrations.vllm.identity.processor import (
     code_repositories,
@@ -36,19 +40,6 @@ from kvstore.integrations.weights import (
 )
 
 _log = init_logger("vllm.kvstore")
-# These fields of a model's config can differ between copies of the same model.
-_VOLATILE: Final = ("transformers_version", "_name_or_path")
-# Most config classes have constants with these prefixes, which do not affect the KV.
-_UNREAD_CONSTANTS: Final = (
-    *("_", "model_type", "keys_to_ignore_at_inference", "is_composition", "sub_configs"),
-    *("base_model_", "base_config_key", "has_no_defaults_at_init"),
-    *("ignore_keys_at_rope_validation", "distributed_config"),
-)
-# A config class with one of these methods can make up the value of any field.
-_FIELD_HOOKS: Final = frozenset(("__getattr__", "__getattribute__", "get_text_config"))
-# The `repr` of a function or a plain object has an address, which differs between processes.
-_ADDRESS: Final = re.compile(r" at 0x[0-9a-f]+(?=>)")
-_NO_ADDRESS: Final = " at an address"
 _MEDIA_SETTINGS: Final = (
     *("mm_processor_kwargs", "media_io_kwargs", "video_pruning_rate"),
     *("mm_encoder_attn_dtype", "mm_encoder_fp8_scale_path"),
@@ -65,12 +56,14 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     Call this only in the scheduler, because workers modify their configuration.
     """
     model, load = vllm_config.model_config, vllm_config.load_config
-    loaders = [load]
+    config, version = _config_text(model), internals.version()
+    loaders, of_class = [load], class_fields(model.hf_config, "config")
+    besides = _files_besides_weights(model, json.loads(config))
+    speculation = vllm_config.speculative_config
     if internals.draft_keeps_kv(vllm_config):
         loaders.append(internals.draft_load_config(vllm_config))
-    config, version = _config_text(model), internals.version()
-    of_class = _class_fields(model.hf_config)
-    besides = _files_besides_weights(model, json.loads(config), of_class)
+        of_class += class_fields(speculation.draft_model_config.hf_config, "draft")
+        besides += _code_of(speculation.draft_model_config, "draft's ")
     if not named:
         besides += _other_checkpoints(model, load)
     doubts = [why_unknown(loader) for loader in loaders]
@@ -91,7 +84,6 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     more += [("vLLM's release", fact) for fact in VLLM.namespace_facts(version)]
     more += setting_facts(_logged(separating_settings(vllm_config)))
     if internals.draft_keeps_kv(vllm_config):
-        speculation = vllm_config.speculative_config
         # Hash the draft model, because its KV is stored together with the target model's.
         draft = speculation.draft_model_config
         more += [
@@ -118,9 +110,7 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     return Identity(found.fingerprint, config_facts("config", json.loads(config)) | found.facts)
 
 
-def _files_besides_weights(
-    model: Any, fields: dict[str, Any], class_fields: list[str]
-) -> list[tuple[str, str]]:
+def _files_besides_weights(model: Any, fields: dict[str, Any]) -> list[tuple[str, str]]:
     """Returns the name and digest of other files that decide the KV of text.
 
     The digest is "" if the scheduler's host lacks the files.
@@ -130,14 +120,17 @@ def _files_besides_weights(
         where = (*internals.engram_tokenizer(model), "tokenizer.json")
         internals.cache_hub_file(*where)
         found.append(("tokenizer.json", _files_digest(*where)))
+    return found + _code_of(model)
+
+
+def _code_of(model: Any, owner: str = "") -> list[tuple[str, str]]:
+    """Returns the name and digest of a checkpoint's own code, where it can change the KV."""
+    found = []
     if code := internals.own_code(model):
         repository, pattern = code
-        found.append(("own code", _files_digest(repository, None, pattern)))
-    classes = remote_classes(type(part) for _, part in _config_parts(model.hf_config))
-    hooked = any(_FIELD_HOOKS.intersection(vars(kind)) for kind in classes)
-    # Values alone cannot describe such a class, nor one whose methods a model's own code may call.
-    if classes and (code or hooked or any(_NO_ADDRESS in field for field in class_fields)):
-        found.append(("configuration class", code_digest(classes)))
+        found.append((f"{owner}own code", _files_digest(repository, None, pattern)))
+    if classes := deciding_classes(model.hf_config, is_called=bool(code)):
+        found.append((f"{owner}configuration class", code_digest(classes)))
     return found
 
 
@@ -197,58 +190,6 @@ def _overrides(model: Any) -> list[str]:
     return [f"{name}={value!r}" for name, value in settings.items() if value]
 
 
-def _config_parts(config: Any, path: str = "config") -> Iterator[tuple[str, Any]]:
-    """Yields a configuration and those within it, each with its dotted path."""
-    yield path, config
-    for name, part in sorted(vars(config).items()):
-        if isinstance(part, PretrainedConfig):
-            yield from _config_parts(part, f"{path}.{name}")
-
-
-def _class_fields(config: Any) -> list[str]:
-    """Returns `name=value` for what `to_dict` leaves out of a checkpoint's own config class.
-
-    These are its constants, its properties and any dropped fields. A model can read them all.
-    """
-    found = []
-    for path, part in _config_parts(config):
-        if not (classes := remote_classes([type(part)])):
-            continue
-        names = {name for holder in (part, *classes) for name in vars(holder)}
-        for name in sorted(names - set(part.to_dict())):
-            if name.startswith(_UNREAD_CONSTANTS):
-                continue
-            try:
-                value = getattr(part, name)
-            except Exception:  # The model cannot read a property that fails either.
-                continue
-            if not callable(value):
-                found.append(f"{path}.{name}={_as_text(value, config.name_or_path)}")
-    return found
-
-
-def _as_text(value: object, folder: str) -> str:
-    """Returns a text for `value` that is the same in every process, and for every model folder."""
-    if isinstance(value, PretrainedConfig):
-        return _as_text(_without_paths(value.to_dict()), folder)
-    if isinstance(value, dict):
-        pairs = (_as_text(pair, folder) for pair in value.items())
-        return f"{{{', '.join(sorted(pairs))}}}"
-    if isinstance(value, set | frozenset):
-        return f"{{{', '.join(sorted(_as_text(each, folder) for each in value))}}}"
-    if isinstance(value, list | tuple):
-        return f"[{', '.join(_as_text(each, folder) for each in value)}]"
-    if folder and isinstance(value, str | Path) and Path(value).is_relative_to(folder):
-        return f"the model's {Path(value).relative_to(folder)}"
-    return _ADDRESS.sub(_NO_ADDRESS, repr(value))
-
-
-def _without_paths(fields: Any) -> Any:
-    if not isinstance(fields, dict):
-        return fields
-    return {name: _without_paths(each) for name, each in fields.items() if name not in _VOLATILE}
-
-
 def _config_text(model: Any, *, nested_paths: bool = True) -> str:
     """Returns the model's configuration as JSON, leaving out its path and transformers version.
 
@@ -262,8 +203,8 @@ def _config_text(model: Any, *, nested_paths: bool = True) -> str:
         given = model.try_get_generation_config() | model.override_generation_config
         tuning = given.get("attn_temperature_tuning", model.max_model_len > 32768)
         text_fields["attn_temperature_tuning"] = tuning
-    about = {name: value for name, value in fields.items() if name not in _VOLATILE}
-    return json.dumps(about if nested_paths else _without_paths(about), sort_keys=True, default=str)
+    about = {name: value for name, value in fields.items() if name not in VOLATILE}
+    return json.dumps(about if nested_paths else without_paths(about), sort_keys=True, default=str)
 
 
 def _folder(path: str, revision: str | None, cache_dir: str | None) -> Path:
