@@ -174,8 +174,9 @@ def jobs_that_fit(root: Path) -> int:
 def cgroups(root: Path) -> Iterator[Path]:
     """Yields the folders of this process's cgroups and of their ancestors, whose limits apply."""
     for controllers, path in re.findall(r"(?m)^\d+:(.*?):/(.*)$", text(root / "proc/self/cgroup")):
+        mount = ",".join(sorted(controllers.split(",")))  # Some kernels print "cpuacct,cpu".
         for level in (Path(path), *Path(path).parents):
-            yield root / "sys/fs/cgroup" / controllers / level
+            yield root / "sys/fs/cgroup" / mount / level
 
 
 def numbers(file: Path, label: str = "") -> list[int]:

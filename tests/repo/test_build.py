@@ -74,7 +74,7 @@ def test_the_jobs_fit_the_cpu_quota_and_the_free_memory(
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(16))
     files = {f"sys/fs/cgroup/{name}": content for name, content in files.items()}
     files["proc/meminfo"] = f"MemFree: 1 kB\nMemAvailable: {available_gib << 20} kB"
-    files["proc/self/cgroup"] = "2:memory:/job\n1:cpu,cpuacct:/job\n0::/pod/job"
+    files["proc/self/cgroup"] = "2:memory:/job\n1:cpuacct,cpu:/job\n0::/pod/job"
     for name, content in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{content}\n")
