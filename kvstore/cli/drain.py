@@ -23,8 +23,9 @@ COUNT_S: Final = 600.0
 FAILURES: Final = {
     "no destination": "no other node of wire 2 answers and takes blocks; add one",
     "no master": "it has no master of 0.2 or later that answers and leads; kvstore stat says why",
-    "failed": "copies from it have failed; the other nodes' logs say why (copy failed), or else "
-    "those nodes have no room for its pinned blocks, in their DRAM or their --pin-fraction",
+    "failed": "copies from it have failed; the other nodes' logs say why (copy failed). Or else "
+    "those nodes have no room for its pinned blocks, in their DRAM or their --pin-fraction, or "
+    "a slow link makes a pinned block look older than a removal; in that case, drain again",
     "none": "the drain was cancelled, or the node has restarted",
 }
 

@@ -390,8 +390,10 @@ def test_a_drain_fails_while_a_slow_link_makes_a_pinned_put_look_older_than_its_
     assert stores[0].pin(keys_of(stores[0], 1), keep=True) == CHAIN_BLOCKS
     pool.barrier()
     done = run_process("drain", address)
-    assert done.returncode == 2
-    assert "copies from it have failed" in done.stderr
+    assert (done.returncode, "a slow link" in done.stderr) == (2, True)
+    gate.delay_s = 0
+    assert run_process("drain", address).returncode == 0
+    assert read(stores[1], 1) == CHAIN_BLOCKS
 
 
 def test_a_block_that_was_removed_and_put_again_is_drained_like_any_other(pool):
