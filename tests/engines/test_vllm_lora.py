@@ -158,8 +158,8 @@ def test_what_a_cpu_computes_for_the_base_model_beside_an_adapter_is_not_saved(s
     wanted = engine.generate([turn], logits=16, salt="alone")
     # This request hits the corrupted KV in vLLM's own cache.
     spoiled = engine.generate([turn], logits=16)
-    # vLLM releases after 0.33 do not have the bug.
-    assert logits_differ_by(spoiled, wanted) > 0.01 or RELEASE > 33
+    # vLLM 0.33 and later do not have the bug.
+    assert logits_differ_by(spoiled, wanted) > 0.01 or RELEASE >= 33
     after_reset = engine.generate([turn], logits=16, reset=True)
     assert after_reset["cached"] == [0]
     assert_same(after_reset, wanted, 1e-3)

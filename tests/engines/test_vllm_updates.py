@@ -105,7 +105,7 @@ def test_a_reset_of_vllms_caches_ends_the_old_encoding_of_an_image_without_a_run
         answer()
         engine.update_encoder()
         stale = answer()  # vLLM's encoder cache supplies the old weights' output.
-        engine.llm(call="reset_encoder_cache")
+        engine.llm(call="llm_engine.reset_encoder_cache")  # Before 0.35, `LLM` lacks this method.
         cold, warm = answer(), answer()
         assert logits_differ_by(cold, stale) > 0.01
         assert (cold["cached"], warm["cached"]) == ([0], [224])
