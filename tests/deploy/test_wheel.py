@@ -24,13 +24,13 @@ import sys
 sys.path.append(sys.argv[1])
 import {first}, {second}
 assert kvstore.__file__.startswith(sys.prefix)
-spec = kvstore.BlockSpec("m", block_bytes=None)
-with kvstore.open(spec, dram="64MiB", ssd="ssd", ssd_capacity="16MiB") as store:
+spec, ssd = kvstore.BlockSpec("m", block_bytes=None), sys.argv[2]
+with kvstore.open(spec, dram="64MiB", ssd=ssd, ssd_capacity="16MiB") as store:
     block = torch.rand(1 << 20)
     back = torch.zeros_like(block)
     assert store.put(["a"], [block]).ok and store.get(["a"], [back]).ok and back.equal(block)
     try:
-        kvstore.open(spec, dram="64MiB", ssd="ssd", ssd_capacity="16MiB")
+        kvstore.open(spec, dram="64MiB", ssd=ssd, ssd_capacity="16MiB")
     except kvstore.DiskUnavailable:
         print("kvstore raises")
 try:
@@ -90,13 +90,12 @@ def test_the_demo_runs_without_a_compiler_and_the_ssd_tier_has_io_uring(programs
 
 
 @pytest.mark.parametrize(("first", "second"), [("torch", "kvstore"), ("kvstore", "torch")])
-def test_it_works_beside_torch(programs: Path, first: str, second: str) -> None:
+def test_it_works_beside_torch(programs: Path, first: str, second: str, tmp_path: Path) -> None:
     torch = find_spec("torch")
     assert torch is not None, "pip install torch"
     packages = Path(str(torch.origin)).parents[1]
-    said = output(
-        programs / "python", "-c", BESIDE_TORCH.format(first=first, second=second), packages
-    )
+    script = BESIDE_TORCH.format(first=first, second=second)
+    said = output(programs / "python", "-c", script, packages, tmp_path / "ssd")
     assert said.splitlines() == ["kvstore raises", "torch raises"]
 
 
