@@ -390,11 +390,16 @@ def test_a_nodes_limit_follows_from_its_sizes(node: str, limits: dict[str, str])
     assert container["resources"] == {"limits": limits, "requests": {"cpu": "4", **limits}}
 
 
-def test_a_node_with_large_disks_gets_what_the_formula_says() -> None:
-    node = "node: {dram: 16GiB, ssd: {capacity: 4TiB, disks: [{hostPath: /a}, {hostPath: /b}]}}"
+@pytest.mark.parametrize("gib", [128, 4096])
+def test_a_node_gets_the_larger_of_the_formula_and_what_earlier_charts_gave(gib: int) -> None:
+    disks = "[{hostPath: /a}, {hostPath: /b}]"
+    node = f"node: {{dram: 16GiB, ssd: {{capacity: {gib}GiB, disks: {disks}}}}}"
     [container] = rendered(node, "DaemonSet")["spec"]["template"]["spec"]["containers"]
-    needed = (16 << 30) + sizing.node_bytes(sizing.reference_shape(), 16 << 30, 8 << 40, disks=2)
-    assert 0 <= int(container["resources"]["limits"]["memory"][:-2]) - (needed >> 20) < 16
+    overhead = int(container["resources"]["limits"]["memory"][:-2]) - 16 * 1024
+    formula = sizing.node_bytes(sizing.reference_shape(), 16 << 30, 2 * gib << 30, disks=2) >> 20
+    earlier = 1024 + 16 * 1024 // 50 + 2 * (256 + gib)
+    assert (formula > earlier) == (gib == 128)
+    assert 0 <= overhead - max(formula, earlier) < 16
 
 
 def test_monitoring_has_the_rules_and_the_dashboard_and_selects_each_daemon() -> None:
