@@ -66,6 +66,9 @@ def _run(*words, **options):
 
 def prepare(folder):
     """Unpacks the kernel into `folder`, and builds the guests' initramfs."""
+    # A guest cannot write bytecode, so each of its daemons would compile its imports again.
+    _run(sys.executable, "-m", "compileall", "-q", Path(kvstore.__file__).parent)
+    _run(sys.executable, "-m", "kvstore", "node", "--help", cwd=folder)
     wanted = _run("apt-cache", "depends", "linux-image-amd64", text=True)
     version = re.search(r"Depends: linux-image-(\S+)", wanted)[1]
     _run("apt-get", "download", "-qq", f"linux-image-{version}", cwd=folder)
