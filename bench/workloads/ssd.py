@@ -37,12 +37,15 @@ def tiered(folder: Path, size: int, dram: int, capacity: int) -> kvstore.Store:
 
 
 def fio(name: Path, kind: str, block_bytes: int, depth: int, size: int, offset: int = 0) -> float:
-    """Returns fio's bytes per second. Each byte moves only once, because virtual disks cache."""
+    """Returns fio's bytes per second. Each byte moves only once, because virtual disks cache.
+
+    A write ends with a sync, because the SSD tier syncs its writes too.
+    """
     said = subprocess.run(
         [
             *("fio", "--name=beside", f"--filename={name}", f"--size={size}", "--direct=1"),
             *("--ioengine=io_uring", f"--iodepth={depth}", f"--rw={kind}", f"--bs={block_bytes}"),
-            *(f"--offset={offset}", "--output-format=json"),
+            *(f"--offset={offset}", "--end_fsync=1", "--output-format=json"),
         ],
         check=True,
         capture_output=True,
