@@ -376,6 +376,7 @@ def test_a_drain_asks_again_if_a_delay_makes_a_put_look_older_than_its_removal(p
     assert read(stores[1], 1) == CHAIN_BLOCKS
 
 
+@pytest.mark.slow
 def test_a_drain_fails_while_a_slow_link_makes_a_pinned_put_look_older_than_its_removal(pool):
     address = f"127.0.0.1:{free_port()}"
     gate = pool.enter_context(Gate(address))
@@ -385,6 +386,7 @@ def test_a_drain_fails_while_a_slow_link_makes_a_pinned_put_look_older_than_its_
     for store in stores:
         put(store, 1)
         assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
+    time.sleep(0.2)  # A request that is not held takes less than this.
     put(stores[0], 1)
     gate.delay_s = time.monotonic() - began
     assert stores[0].pin(keys_of(stores[0], 1), keep=True) == CHAIN_BLOCKS
