@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import inspect
 import itertools
 import json
 import logging
@@ -20,7 +21,7 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from transformers import DynamicCache
+from transformers import DynamicCache, GenerationMixin
 from transformers.cache_utils import DynamicLayer, DynamicSlidingWindowLayer
 
 import kvstore
@@ -43,9 +44,17 @@ _MODELS_WITH_POSITION_STATE: Final = ("glm_image",)
 # These inputs are accepted only if they are all zeros, as they are for plain text.
 _TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")
 _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
+# transformers passes its KV cache under one of these names, and prefers the first that it knows.
+_CACHE_NAMES: Final = ("cache", "past_key_values", "cache_params")
+_CACHE_NAME: Final = next(
+    name
+    for name in _CACHE_NAMES
+    if name in inspect.signature(GenerationMixin.prepare_inputs_for_generation).parameters
+)
 # PrefixCache refuses these `generate` arguments, which change the KV handling or the prompt.
 _REFUSED_ARGUMENTS: Final = (
-    *("past_key_values", "cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
+    *_CACHE_NAMES,
+    *("cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
     *("assistant_early_exit", "custom_generate", "token_healing", "prefill_chunk_size"),
     "use_mtp",
     # The model skips cached tokens, so it cannot return their attention weights or hidden states.
@@ -133,7 +142,7 @@ class PrefixCache:
         keys = self.store.keys(prompt[:-1], salt=salt)
         past, answered = self._load(keys)
         cached = past.get_seq_length()
-        output = self._model.generate(input_ids, past_key_values=past, **arguments)
+        output = self._model.generate(input_ids, **{**arguments, _CACHE_NAME: past})
         computed = getattr(output, "sequences", output)[0, : past.get_seq_length()].tolist()
         stored = self._save(self.store.keys(computed, salt=salt), past, cached) if answered else 0
         self.last = Reuse(len(prompt), cached, stored)
@@ -241,7 +250,7 @@ def _probe(model: Any) -> list[Any]:
     past = DynamicCache()
     with torch.no_grad():
         token = torch.zeros((1, 1), dtype=torch.long, device=model.device)
-        model(token, attention_mask=torch.ones_like(token), past_key_values=past, use_cache=True)
+        model(token, attention_mask=torch.ones_like(token), use_cache=True, **{_CACHE_NAME: past})
     tensors = _tensors_of(past)
     if not tensors or any(each is None or each.ndim != 4 or each.shape[2] != 1 for each in tensors):
         raise InvalidArgument(f"{type(model).__name__} does not keep K and V in a DynamicCache")
@@ -278,8 +287,9 @@ def _keeps_state(model: Any) -> bool:
     """
 
     def compute(tokens: range, past: Any) -> Any:
+        ids = torch.tensor([tokens], device=model.device)
         with torch.no_grad():
-            model(torch.tensor([tokens], device=model.device), past_key_values=past, use_cache=True)
+            model(ids, use_cache=True, **{_CACHE_NAME: past})
         return past
 
     def continued(*, interrupted: bool) -> list[Any]:

@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import time
+import warnings
 from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
@@ -15,6 +16,7 @@ from transformers import (
     AutoConfig,
     AutoModelForCausalLM,
     AutoModelForImageTextToText,
+    DynamicCache,
     GenerationConfig,
 )
 from vllm_fakes import keep_remote_code_in
@@ -69,6 +71,14 @@ def bfloat16_comes_back_bit_for_bit():
     for ours, theirs in zip(warm.past_key_values.layers, cold.past_key_values.layers, strict=True):
         assert torch.equal(ours.keys[:, :, :96], theirs.keys[:, :, :96])
         assert torch.equal(ours.values[:, :, :96], theirs.values[:, :, :96])
+
+
+def nothing_deprecated_is_used():
+    model, ids = make("llama"), prompt(100)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", FutureWarning)
+        with PrefixCache(model, dram="64MiB") as cache:
+            assert [answer(cache, model, ids) for _ in range(2)] == [0, 96]
 
 
 def other_weights_and_salts_miss():
@@ -164,7 +174,8 @@ def a_model_that_remembers_its_last_call_is_refused():
     def shifted(_, given, named):
         """Continues the position ids from the previous call, as a model's remote code might."""
         count = given[0].shape[1]
-        first = lengths[-1] if named["past_key_values"].get_seq_length() else 0
+        (past,) = (each for each in named.values() if isinstance(each, DynamicCache))
+        first = lengths[-1] if past.get_seq_length() else 0
         lengths.append(first + count)
         return given, named | {"position_ids": torch.arange(first, first + count)[None]}
 
@@ -222,6 +233,7 @@ def what_keys_do_not_cover_is_refused():
             "num_beams": 2,
             "use_cache": False,
             "cache_implementation": "static",
+            **dict.fromkeys(("past_key_values", "cache", "cache_params"), DynamicCache()),
         }.items():
             with refused(f"cannot follow {name}"):
                 cache.generate(ids, **{name: value})
