@@ -363,7 +363,7 @@ def test_a_drain_asks_again_if_a_delay_makes_a_put_look_older_than_its_removal(p
     for store in stores:
         put(store, 1)
         assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
-    time.sleep(0.2)  # A request that is not held takes less than this.
+    time.sleep(0.2)  # A request that the proxy does not delay takes less than this.
     put(stores[0], 1)
     between_s = time.monotonic() - began
     gate.is_open.clear()
@@ -386,7 +386,7 @@ def test_a_drain_fails_while_a_slow_link_makes_a_pinned_put_look_older_than_its_
     for store in stores:
         put(store, 1)
         assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
-    time.sleep(0.2)  # A request that is not held takes less than this.
+    time.sleep(0.2)  # A request that the proxy does not delay takes less than this.
     put(stores[0], 1)
     gate.delay_s = time.monotonic() - began
     assert stores[0].pin(keys_of(stores[0], 1), keep=True) == CHAIN_BLOCKS
