@@ -44,16 +44,12 @@ _MODELS_WITH_POSITION_STATE: Final = ("glm_image",)
 # These inputs are accepted only if they are all zeros, as they are for plain text.
 _TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")
 _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
-# transformers passes its KV cache under one of these names, and prefers the first that it knows.
-_CACHE_NAMES: Final = ("cache", "past_key_values", "cache_params")
-_CACHE_NAME: Final = next(
-    name
-    for name in _CACHE_NAMES
-    if name in inspect.signature(GenerationMixin.prepare_inputs_for_generation).parameters
-)
+# Newer releases of transformers call the KV cache argument `cache`, and deprecate the other names.
+_MODEL_INPUTS: Final = inspect.signature(GenerationMixin.prepare_inputs_for_generation).parameters
+_CACHE_NAME: Final = "cache" if "cache" in _MODEL_INPUTS else "past_key_values"
 # PrefixCache refuses these `generate` arguments, which change the KV handling or the prompt.
 _REFUSED_ARGUMENTS: Final = (
-    *_CACHE_NAMES,
+    *("cache", "past_key_values", "cache_params"),
     *("cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
     *("assistant_early_exit", "custom_generate", "token_healing", "prefill_chunk_size"),
     "use_mtp",
