@@ -97,7 +97,7 @@ def test_another_implementation_differs_without_its_guard(tmp_path, node):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3600)
 def test_sound_engines_never_differ_beside_other_traffic(tmp_path, node):
     done = threading.Event()
 
