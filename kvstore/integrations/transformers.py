@@ -47,9 +47,10 @@ _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
 # Newer releases of transformers call the KV cache argument `cache`, and deprecate the other names.
 _MODEL_INPUTS: Final = inspect.signature(GenerationMixin.prepare_inputs_for_generation).parameters
 _CACHE_NAME: Final = "cache" if "cache" in _MODEL_INPUTS else "past_key_values"
+_CACHE_NAMES: Final = ("cache", "past_key_values", "cache_params")
 # PrefixCache refuses these `generate` arguments, which change the KV handling or the prompt.
 _REFUSED_ARGUMENTS: Final = (
-    *("cache", "past_key_values", "cache_params"),
+    *_CACHE_NAMES,
     *("cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
     *("assistant_early_exit", "custom_generate", "token_healing", "prefill_chunk_size"),
     "use_mtp",
@@ -87,6 +88,7 @@ class PrefixCache:
     ) -> None:
         self._model = model
         self._tensors = _probe(model)
+        self._takes_cache = _generate_takes_cache(model)
         self._place = _dtype_and_device(model)
         shapes = [(each.shape[1], each.shape[3], str(each.dtype)) for each in self._tensors]
         # `_token_bytes` lists the bytes per token of each tensor: layer 0's K, its V, and so on.
@@ -125,6 +127,12 @@ class PrefixCache:
             raise InvalidArgument(
                 f"the model runs as {place}, not as {self._place}; make another PrefixCache"
             )
+        # `_check_call` has refused a real cache, so this drops only values such as None.
+        arguments = {name: value for name, value in arguments.items() if name not in _CACHE_NAMES}
+        if not self._takes_cache:
+            output = self._model.generate(input_ids, **arguments)
+            self.last = Reuse(input_ids.shape[1])
+            return output
         # The weights may have been trained or replaced since the last call.
         salt = hashlib.sha256(_fingerprint(self._model) + salt).digest()
         # Passing `token_type_ids` changes GPT-2's KV, so use different keys in that case.
@@ -138,7 +146,7 @@ class PrefixCache:
         keys = self.store.keys(prompt[:-1], salt=salt)
         past, answered = self._load(keys)
         cached = past.get_seq_length()
-        output = self._model.generate(input_ids, **{**arguments, _CACHE_NAME: past})
+        output = self._model.generate(input_ids, **arguments, **{_CACHE_NAME: past})
         computed = getattr(output, "sequences", output)[0, : past.get_seq_length()].tolist()
         stored = self._save(self.store.keys(computed, salt=salt), past, cached) if answered else 0
         self.last = Reuse(len(prompt), cached, stored)
@@ -224,6 +232,56 @@ def _dtype_and_device(model: Any) -> str:
     return f"{model.dtype} on {model.device}{under}"
 
 
+def _names_cache(method: Any) -> bool:
+    """Returns whether `method` knows the KV cache by the name that this transformers uses."""
+    return _CACHE_NAME in inspect.signature(method).parameters
+
+
+def _is_built_in(method: Any) -> bool:
+    return str(getattr(method, "__module__", "")).startswith("transformers.")
+
+
+def _forward(model: Any, input_ids: Any, past: Any, **arguments: Any) -> Any:
+    """Adds the KV of `input_ids` to `past`, and returns `past`."""
+    name = _CACHE_NAME if _names_cache(model.forward) else "past_key_values"
+    with torch.no_grad():
+        model(input_ids, use_cache=True, **arguments, **{name: past})
+    return past
+
+
+def _generate_takes_cache(model: Any) -> bool:
+    """Returns whether `model.generate` uses a cache that it is given, and warns if it does not.
+
+    A model's own code may have been written for an older transformers. If it drops the cache, a hit
+    would make it continue a prompt whose beginning it has never seen.
+    """
+    methods = (model.forward, model.prepare_inputs_for_generation)
+    if all(_names_cache(each) or _is_built_in(each) for each in methods):
+        return True
+    token, past = torch.zeros((1, 1), dtype=torch.long, device=model.device), DynamicCache()
+    # The checkpoint's own settings, such as sampling or stop strings, are switched off.
+    settings: dict[str, Any] = dict.fromkeys(model.generation_config.to_diff_dict())
+    settings |= {**dict.fromkeys(_ONE_SEQUENCE, 1), "max_new_tokens": 1, "use_cache": True}
+    why = "ignores it"
+    try:
+        model.generate(
+            token, attention_mask=torch.ones_like(token), **settings, **{_CACHE_NAME: past}
+        )
+    except (TypeError, ValueError) as error:
+        why = f"raises {error!r}"
+    else:
+        if past.get_seq_length():
+            return True
+    _log.warning(
+        "%s runs without a prefix cache: transformers passes the KV cache as `%s`, and the model's "
+        "generate %s",
+        type(model).__name__,
+        _CACHE_NAME,
+        why,
+    )
+    return False
+
+
 def _probe(model: Any) -> list[Any]:
     """Checks that the model's KV can be reused, and returns its KV tensors for one token."""
     if not hasattr(model, "generate") or not hasattr(model, "config"):
@@ -243,10 +301,8 @@ def _probe(model: Any) -> list[Any]:
         why = "its positions are scaled by the length of the whole sequence"
     if why:
         raise InvalidArgument(f"the prefixes of {type(model).__name__} cannot be reused: {why}")
-    past = DynamicCache()
-    with torch.no_grad():
-        token = torch.zeros((1, 1), dtype=torch.long, device=model.device)
-        model(token, attention_mask=torch.ones_like(token), use_cache=True, **{_CACHE_NAME: past})
+    token = torch.zeros((1, 1), dtype=torch.long, device=model.device)
+    past = _forward(model, token, DynamicCache(), attention_mask=torch.ones_like(token))
     tensors = _tensors_of(past)
     if not tensors or any(each is None or each.ndim != 4 or each.shape[2] != 1 for each in tensors):
         raise InvalidArgument(f"{type(model).__name__} does not keep K and V in a DynamicCache")
@@ -283,10 +339,7 @@ def _keeps_state(model: Any) -> bool:
     """
 
     def compute(tokens: range, past: Any) -> Any:
-        ids = torch.tensor([tokens], device=model.device)
-        with torch.no_grad():
-            model(ids, use_cache=True, **{_CACHE_NAME: past})
-        return past
+        return _forward(model, torch.tensor([tokens], device=model.device), past)
 
     def continued(*, interrupted: bool) -> list[Any]:
         past = compute(range(2), DynamicCache())

@@ -38,6 +38,10 @@ def test_a_checkpoints_own_code_is_in_the_keys(tmp_path, node):
     check(tmp_path, "own_code_is_in_the_keys", address=node.address, root=str(tmp_path))
 
 
+def test_own_methods_get_hits_only_if_they_use_the_cache(tmp_path, node):
+    check(tmp_path, "own_methods_get_hits_only_if_they_use_the_cache", address=node.address)
+
+
 @pytest.mark.parametrize("name", ["qwen2_5_vl", "qwen3_vl"])
 def test_text_after_a_picture_has_its_own_positions(tmp_path, name):
     check(tmp_path, "text_after_a_picture_has_its_own_positions", name=name)

@@ -2,6 +2,7 @@
 Python.
 """
 
+import logging
 import os
 import shutil
 import signal
@@ -18,6 +19,7 @@ from transformers import (
     AutoModelForImageTextToText,
     DynamicCache,
     GenerationConfig,
+    LlamaForCausalLM,
 )
 from vllm_fakes import keep_remote_code_in
 from vllm_models import COMMON, CONFIGS
@@ -79,6 +81,54 @@ def nothing_deprecated_is_used():
         warnings.simplefilter("error", FutureWarning)
         with PrefixCache(model, dram="64MiB") as cache:
             assert [answer(cache, model, ids) for _ in range(2)] == [0, 96]
+            cache.generate(ids, past_key_values=None, **GREEDY)
+            assert cache.last.cached_tokens == 96
+
+
+class OldForward(LlamaForCausalLM):
+    """Its `forward` knows the KV cache only by the old name, and `generate` is adapted to that."""
+
+    def forward(self, input_ids, attention_mask=None, past_key_values=None, use_cache=None, **_):
+        return super().forward(
+            input_ids, attention_mask, past_key_values=past_key_values, use_cache=use_cache
+        )
+
+    def prepare_inputs_for_generation(self, input_ids, cache=None, **kwargs):
+        past = kwargs.pop("past_key_values", cache)
+        inputs = super().prepare_inputs_for_generation(input_ids, past_key_values=past, **kwargs)
+        return inputs | {"past_key_values": past}
+
+
+class Recomputing(LlamaForCausalLM):
+    """Its `generate` drops the cache that it is given."""
+
+    def prepare_inputs_for_generation(self, input_ids, **kwargs):
+        return {"input_ids": input_ids, "attention_mask": kwargs.get("attention_mask")}
+
+
+class Refusing(OldForward):
+    """Its `generate` raises if it gets a cache under the new name, and drops any other."""
+
+    def prepare_inputs_for_generation(self, input_ids, **kwargs):
+        return {"input_ids": input_ids, "attention_mask": kwargs.get("attention_mask")}
+
+
+def own_methods_get_hits_only_if_they_use_the_cache(address):
+    model, ids = make("llama"), prompt(100)
+    with PrefixCache(model, address, wait=True) as cache:
+        assert answer(cache, model, ids) == 0
+    # The probe of `generate` must neither fail by these settings nor draw random numbers.
+    model.generation_config.update(do_sample=True, num_beams=2, stop_strings=["."])
+    for kind, cached in ((OldForward, 96), (Recomputing, 0), (Refusing, 0)):
+        model.__class__, random_state = kind, torch.get_rng_state()
+        with (
+            mock.patch.object(logging.getLogger("kvstore.transformers"), "warning") as warn,
+            PrefixCache(model, address, wait=True) as cache,
+        ):
+            assert torch.equal(torch.get_rng_state(), random_state)
+            assert answer(cache, model, ids, num_beams=1, stop_strings=None) == cached, kind
+        said = [call.args[0] for call in warn.call_args_list]
+        assert ["without a prefix cache" in each for each in said] == ([] if cached else [True])
 
 
 def other_weights_and_salts_miss():
