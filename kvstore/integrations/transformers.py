@@ -88,7 +88,7 @@ class PrefixCache:
     ) -> None:
         self._model = model
         self._tensors = _probe(model)
-        self._takes_cache = _generate_takes_cache(model)
+        self._model_uses_cache = True
         self._place = _dtype_and_device(model)
         shapes = [(each.shape[1], each.shape[3], str(each.dtype)) for each in self._tensors]
         # `_token_bytes` lists the bytes per token of each tensor: layer 0's K, its V, and so on.
@@ -129,10 +129,8 @@ class PrefixCache:
             )
         # `_check_call` has refused a real cache, so this drops only values such as None.
         arguments = {name: value for name, value in arguments.items() if name not in _CACHE_NAMES}
-        if not self._takes_cache:
-            output = self._model.generate(input_ids, **arguments)
-            self.last = Reuse(input_ids.shape[1])
-            return output
+        if not self._model_uses_cache:
+            return self._generate_uncached(input_ids, arguments)
         # The weights may have been trained or replaced since the last call.
         salt = hashlib.sha256(_fingerprint(self._model) + salt).digest()
         # Passing `token_type_ids` changes GPT-2's KV, so use different keys in that case.
@@ -146,8 +144,28 @@ class PrefixCache:
         keys = self.store.keys(prompt[:-1], salt=salt)
         past, answered = self._load(keys)
         cached = past.get_seq_length()
-        output = self._model.generate(input_ids, **arguments, **{_CACHE_NAME: past})
-        computed = getattr(output, "sequences", output)[0, : past.get_seq_length()].tolist()
+        name = _cache_name(self._model.generate)
+        try:
+            output = self._model.generate(input_ids, **arguments, **{name: past})
+        except ValueError as error:
+            # transformers rejects a name that none of the model's own methods declares.
+            if f"not used by the model: {[_CACHE_NAME]}" not in str(error):
+                raise
+            self._give_up("rejects the KV cache")
+            return self._generate_uncached(input_ids, arguments)
+        sequence = getattr(output, "sequences", output)[0]
+        if not _extends(past, cached, len(sequence)):
+            self._give_up("does not continue from the KV cache")
+            if not cached:
+                self.last = Reuse(len(prompt))
+                return output
+            if arguments.get("streamer") is not None:
+                raise InvalidArgument(
+                    "the model did not continue from the cached prefix, so the streamed tokens may "
+                    "be wrong; repeat the call, which will run without the store"
+                )
+            return self._generate_uncached(input_ids, arguments)
+        computed = sequence[: past.get_seq_length()].tolist()
         stored = self._save(self.store.keys(computed, salt=salt), past, cached) if answered else 0
         self.last = Reuse(len(prompt), cached, stored)
         return output
@@ -161,6 +179,16 @@ class PrefixCache:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _give_up(self, why: str) -> None:
+        """Makes all later calls run without the store."""
+        self._model_uses_cache = False
+        _log.warning("%s runs without a prefix cache: it %s", type(self._model).__name__, why)
+
+    def _generate_uncached(self, input_ids: Any, arguments: dict[str, Any]) -> Any:
+        output = self._model.generate(input_ids, **arguments)
+        self.last = Reuse(input_ids.shape[1])
+        return output
 
     def _staging(self, num_blocks: int) -> tuple[Any, list[Any]]:
         """Allocates a host staging buffer, and returns it with a view for each layer's K and V.
@@ -232,54 +260,32 @@ def _dtype_and_device(model: Any) -> str:
     return f"{model.dtype} on {model.device}{under}"
 
 
-def _names_cache(method: Any) -> bool:
-    """Returns whether `method` knows the KV cache by the name that this transformers uses."""
-    return _CACHE_NAME in inspect.signature(method).parameters
+def _cache_name(method: Any) -> str:
+    """Returns the name under which a model's `forward` or `generate` takes the KV cache.
 
-
-def _is_built_in(method: Any) -> bool:
-    return str(getattr(method, "__module__", "")).startswith("transformers.")
+    A model's own code may know only the old name, which transformers still accepts.
+    """
+    stock = getattr(method, "__func__", None) is GenerationMixin.generate
+    knows_it = stock or _CACHE_NAME in inspect.signature(method).parameters
+    return _CACHE_NAME if knows_it else "past_key_values"
 
 
 def _forward(model: Any, input_ids: Any, past: Any, **arguments: Any) -> Any:
     """Adds the KV of `input_ids` to `past`, and returns `past`."""
-    name = _CACHE_NAME if _names_cache(model.forward) else "past_key_values"
     with torch.no_grad():
-        model(input_ids, use_cache=True, **arguments, **{name: past})
+        model(input_ids, use_cache=True, **arguments, **{_cache_name(model.forward): past})
     return past
 
 
-def _generate_takes_cache(model: Any) -> bool:
-    """Returns whether `model.generate` uses a cache that it is given, and warns if it does not.
+def _extends(past: Any, cached: int, length: int) -> bool:
+    """Returns whether `past`, which began with `cached` tokens, has the KV of an output's tokens.
 
-    A model's own code may have been written for an older transformers. If it drops the cache, a hit
-    would make it continue a prompt whose beginning it has never seen.
+    A model's own code may drop the cache, skip the rest of the prompt, or compute the cached tokens
+    a second time. Each of these leaves another number of tokens in the cache.
     """
-    methods = (model.forward, model.prepare_inputs_for_generation)
-    if all(_names_cache(each) or _is_built_in(each) for each in methods):
-        return True
-    token, past = torch.zeros((1, 1), dtype=torch.long, device=model.device), DynamicCache()
-    # The checkpoint's own settings, such as sampling or stop strings, are switched off.
-    settings: dict[str, Any] = dict.fromkeys(model.generation_config.to_diff_dict())
-    settings |= {**dict.fromkeys(_ONE_SEQUENCE, 1), "max_new_tokens": 1, "use_cache": True}
-    why = "ignores it"
-    try:
-        model.generate(
-            token, attention_mask=torch.ones_like(token), **settings, **{_CACHE_NAME: past}
-        )
-    except (TypeError, ValueError) as error:
-        why = f"raises {error!r}"
-    else:
-        if past.get_seq_length():
-            return True
-    _log.warning(
-        "%s runs without a prefix cache: transformers passes the KV cache as `%s`, and the model's "
-        "generate %s",
-        type(model).__name__,
-        _CACHE_NAME,
-        why,
-    )
-    return False
+    # `generate` computes no KV for the last token, but a model's own loop may.
+    surplus = int(past.get_seq_length()) - (length - 1)
+    return surplus == 0 or (surplus == 1 and cached != 1)
 
 
 def _probe(model: Any) -> list[Any]:

@@ -24,6 +24,8 @@ def test_hits_give_the_same_logits(tmp_path, name):
     [
         "bfloat16_comes_back_bit_for_bit",
         "nothing_deprecated_is_used",
+        "a_stream_that_may_be_wrong_raises",
+        "an_early_end_is_stored",
         "other_weights_and_salts_miss",
         "token_types_of_plain_text_are_taken_and_are_in_the_keys",
         "a_model_that_remembers_its_last_call_is_refused",

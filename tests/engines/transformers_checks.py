@@ -2,6 +2,7 @@
 Python.
 """
 
+import itertools
 import logging
 import os
 import shutil
@@ -113,22 +114,72 @@ class Refusing(OldForward):
         return {"input_ids": input_ids, "attention_mask": kwargs.get("attention_mask")}
 
 
+class LastTokenOnly(LlamaForCausalLM):
+    """Like much older code, it takes a cache that is not empty to lack only the last token."""
+
+    def prepare_inputs_for_generation(self, input_ids, **kwargs):
+        inputs = super().prepare_inputs_for_generation(input_ids, **kwargs)
+        (past,) = (each for each in inputs.values() if isinstance(each, DynamicCache))
+        last = {"input_ids": input_ids[:, -1:], "position_ids": inputs["position_ids"][:, -1:]}
+        return inputs | last | {"attention_mask": None} if past.get_seq_length() else inputs
+
+
+class WholePrompt(LlamaForCausalLM):
+    """It computes the whole prompt, whatever the cache holds."""
+
+    def prepare_inputs_for_generation(self, input_ids, **kwargs):
+        if kwargs.get("is_first_iteration"):
+            kwargs |= {"next_sequence_length": None, "attention_mask": None}
+        return super().prepare_inputs_for_generation(input_ids, **kwargs)
+
+
+class OldGenerate(LlamaForCausalLM):
+    """Its `generate` knows only the old name, and has demands of its own on each call."""
+
+    def generate(self, input_ids, past_key_values=None, **kwargs):
+        assert input_ids.shape[1] > 1
+        assert "cache" not in kwargs
+        return super().generate(
+            input_ids, past_key_values=past_key_values, use_cache=True, **kwargs
+        )
+
+
 def own_methods_get_hits_only_if_they_use_the_cache(address):
-    model, ids = make("llama"), prompt(100)
-    with PrefixCache(model, address, wait=True) as cache:
-        assert answer(cache, model, ids) == 0
-    # The probe of `generate` must neither fail by these settings nor draw random numbers.
-    model.generation_config.update(do_sample=True, num_beams=2, stop_strings=["."])
-    for kind, cached in ((OldForward, 96), (Recomputing, 0), (Refusing, 0)):
-        model.__class__, random_state = kind, torch.get_rng_state()
+    stock, model = make("llama"), make("llama")
+    sound, unsound = (OldForward, OldGenerate), (Recomputing, Refusing, LastTokenOnly, WholePrompt)
+    for kind, (tokens, shared) in itertools.product(sound + unsound, ((16, 48), (16, 0), (1, 1))):
+        model.__class__, ids = kind, prompt(100)
+        salt = f"{kind} {shared}".encode()
         with (
             mock.patch.object(logging.getLogger("kvstore.transformers"), "warning") as warn,
-            PrefixCache(model, address, wait=True) as cache,
+            PrefixCache(stock, address, wait=True, block_tokens=tokens) as other,
+            PrefixCache(model, address, wait=True, block_tokens=tokens) as cache,
         ):
-            assert torch.equal(torch.get_rng_state(), random_state)
-            assert answer(cache, model, ids, num_beams=1, stop_strings=None) == cached, kind
-        said = [call.args[0] for call in warn.call_args_list]
-        assert ["without a prefix cache" in each for each in said] == ([] if cached else [True])
+            answer(other, stock, torch.cat([ids[:, :shared], prompt(20, 1)], 1), salt=salt)
+            hits = [answer(cache, model, ids, salt=salt) for _ in range(2)]
+            # The model has left no wrong KV behind.
+            answer(other, stock, ids, salt=salt)
+        said = ["without a prefix cache" in call.args[0] for call in warn.call_args_list]
+        whole = 99 // tokens * tokens
+        assert (hits, said) == (([shared, whole], []) if kind in sound else ([0, 0], [True])), kind
+
+
+def a_stream_that_may_be_wrong_raises():
+    model, ids = make("llama"), prompt(100)
+    model.__class__ = LastTokenOnly
+    with PrefixCache(model, dram="64MiB") as cache:
+        assert answer(cache, model, ids, streamer=mock.Mock()) == 0
+        with refused("the streamed tokens may be wrong"):
+            answer(cache, model, ids, streamer=mock.Mock())
+        assert answer(cache, model, ids, streamer=mock.Mock()) == 0
+
+
+def an_early_end_is_stored():
+    model, ids = make("llama"), prompt(100)
+    tokens = model.generate(ids, **GREEDY)[0, 100:].tolist()
+    with PrefixCache(model, dram="64MiB") as cache:
+        ends = [{"min_new_tokens": 0, "eos_token_id": token} for token in tokens[:4]]
+        assert [answer(cache, model, ids, **end) for end in ends] == [0, 96, 96, 96]
 
 
 def other_weights_and_salts_miss():
