@@ -278,12 +278,13 @@ def _forward(model: Any, input_ids: Any, past: Any, **arguments: Any) -> Any:
 
 
 def _extends(past: Any, cached: int, length: int) -> bool:
-    """Returns whether `past`, which began with `cached` tokens, has the KV of an output's tokens.
+    """Returns whether `past` has grown from `cached` tokens to match an output of `length` tokens.
 
-    A model's own code may drop the cache, skip the rest of the prompt, or compute the cached tokens
-    a second time. Each of these leaves another number of tokens in the cache.
+    The lengths differ if a model's own code drops the cache, skips the rest of the prompt, or
+    computes the cached tokens again.
     """
-    # `generate` computes no KV for the last token, but a model's own loop may.
+    # `generate` computes no KV for the last token, but a model's own loop may. After a hit of one
+    # token, that extra token could also be the cached one, computed again.
     surplus = int(past.get_seq_length()) - (length - 1)
     return surplus == 0 or (surplus == 1 and cached != 1)
 
