@@ -33,6 +33,7 @@ from kvstore.integrations.connection import (
     token_of_environment,
 )
 from kvstore.integrations.remote_code import code_digest, remote_classes
+from kvstore.integrations.transformers_steps import Steps, tensors_of
 from kvstore.integrations.weights import model_name, private_name
 
 _log = logging.getLogger("kvstore.transformers")
@@ -41,6 +42,9 @@ _VOLATILE: Final = ("transformers_version", "_name_or_path", "use_cache", "archi
 # KV tensors count as equal if they differ by at most 5%, which allows for rounding on the GPU.
 _KV_TOLERANCE: Final = 0.05
 _MODELS_WITH_POSITION_STATE: Final = ("glm_image",)
+_MODELS_WITH_ONE_TOKEN_STEPS: Final = ("prophetnet",)
+# These models apply their sliding window only through their cache, and not through a mask.
+_MODELS_WITHOUT_WINDOW_MASK: Final = ("moshi",)
 # These inputs are accepted only if they are all zeros, as they are for plain text.
 _TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")
 _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
@@ -89,6 +93,8 @@ class PrefixCache:
         self._model = model
         self._tensors = _probe(model)
         self._model_uses_cache = True
+        if model.config.model_type in _MODELS_WITH_ONE_TOKEN_STEPS:
+            self._give_up("can add only one token at a time to the KV cache")
         self._place = _dtype_and_device(model)
         shapes = [(each.shape[1], each.shape[3], str(each.dtype)) for each in self._tensors]
         # `_token_bytes` lists the bytes per token of each tensor: layer 0's K, its V, and so on.
@@ -139,36 +145,7 @@ class PrefixCache:
         # Use new keys for models like Qwen-VL, because kvstore 0.2.0 saved wrong KV for them.
         if _reset_rope_offsets(self._model):
             salt += b"rope_deltas"
-        prompt = input_ids[0].tolist()
-        # The last token is never loaded, because the model must compute its logits.
-        keys = self.store.keys(prompt[:-1], salt=salt)
-        past, answered = self._load(keys)
-        cached = past.get_seq_length()
-        name = _cache_name(self._model.generate)
-        try:
-            output = self._model.generate(input_ids, **arguments, **{name: past})
-        except ValueError as error:
-            # transformers rejects a name that none of the model's own methods declares.
-            if f"not used by the model: {[_CACHE_NAME]}" not in str(error):
-                raise
-            self._give_up("rejects the KV cache")
-            return self._generate_uncached(input_ids, arguments)
-        sequence = getattr(output, "sequences", output)[0]
-        if not _extends(past, cached, len(sequence)):
-            self._give_up("does not continue from the KV cache")
-            if not cached:
-                self.last = Reuse(len(prompt))
-                return output
-            if arguments.get("streamer") is not None:
-                raise InvalidArgument(
-                    "the model did not continue from the cached prefix, so the streamed tokens may "
-                    "be wrong; repeat the call, which will run without the store"
-                )
-            return self._generate_uncached(input_ids, arguments)
-        computed = sequence[: past.get_seq_length()].tolist()
-        stored = self._save(self.store.keys(computed, salt=salt), past, cached) if answered else 0
-        self.last = Reuse(len(prompt), cached, stored)
-        return output
+        return self._generate_cached(input_ids, salt, arguments)
 
     def close(self) -> None:
         """Closes the store. An in-process store loses its blocks."""
@@ -179,6 +156,38 @@ class PrefixCache:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _generate_cached(self, input_ids: Any, salt: bytes, arguments: dict[str, Any]) -> Any:
+        prompt = input_ids[0].tolist()
+        # The last token is never loaded, because the model must compute its logits.
+        past, answered = self._load(self.store.keys(prompt[:-1], salt=salt))
+        cached, steps = past.get_seq_length(), Steps(prompt, past)
+        name = _cache_name(self._model.generate)
+        try:
+            with steps.watching(self._model):
+                output = self._model.generate(input_ids, **arguments, **{name: past})
+        except ValueError as error:
+            # transformers rejects a name that none of the model's own methods declares.
+            if f"not used by the model: {[_CACHE_NAME]}" not in str(error):
+                raise
+            self._give_up("rejects the KV cache")
+            return self._generate_uncached(input_ids, arguments)
+        computed = steps.computed(getattr(output, "sequences", output)[0].tolist())
+        if computed is None:
+            self._give_up("does not continue from the KV cache")
+            streamed = arguments.get("streamer") is not None
+            if streamed and cached:
+                raise InvalidArgument(
+                    "the model did not continue from the cached prefix, so the streamed tokens may "
+                    "be wrong; repeat the call, which will run without the store"
+                )
+            if past.get_seq_length() and not streamed:
+                return self._generate_uncached(input_ids, arguments)
+            self.last = Reuse(len(prompt))
+            return output
+        stored = self._save(self.store.keys(computed, salt=salt), past, cached) if answered else 0
+        self.last = Reuse(len(prompt), cached, stored)
+        return output
 
     def _give_up(self, why: str) -> None:
         """Makes all later calls run without the store."""
@@ -205,8 +214,10 @@ class PrefixCache:
 
     def _load(self, keys: kvstore.Keys) -> tuple[Any, bool]:
         """Returns a cache that holds the stored prefix, and whether the store was reachable."""
-        # If DynamicCache had the model's config, it would drop tokens outside a sliding window.
-        past = DynamicCache()
+        # With the model's config, DynamicCache drops the tokens outside a sliding window.
+        config = self._model.config
+        must_drop = config.model_type in _MODELS_WITHOUT_WINDOW_MASK
+        past = DynamicCache(config=config if must_drop else None)
         try:
             match = self.store.match_prefix(keys)
             if not match.answered:
@@ -234,7 +245,7 @@ class PrefixCache:
         if len(keys) <= first:
             return 0
         blocks, views = self._staging(len(keys) - first)
-        for view, tensor in zip(views, _tensors_of(past), strict=True):
+        for view, tensor in zip(views, tensors_of(past), strict=True):
             view.copy_(tensor[0, :, cached : len(keys) * tokens].unflatten(1, (-1, tokens)))
         try:
             result = self.store.put(keys, blocks, skip_blocks=first)
@@ -242,11 +253,6 @@ class PrefixCache:
             return 0
         self._warnings.check("saved", result)
         return result.stored * tokens
-
-
-def _tensors_of(past: Any) -> list[Any]:
-    """Returns each layer's K and V tensors, with the axes (sequence, head, token, element)."""
-    return [tensor for layer in past.layers for tensor in (layer.keys, layer.values)]
 
 
 def _dtype_and_device(model: Any) -> str:
@@ -277,18 +283,6 @@ def _forward(model: Any, input_ids: Any, past: Any, **arguments: Any) -> Any:
     return past
 
 
-def _extends(past: Any, cached: int, length: int) -> bool:
-    """Returns whether `past` has grown from `cached` tokens to match an output of `length` tokens.
-
-    The lengths differ if a model's own code drops the cache, skips the rest of the prompt, or
-    computes the cached tokens again.
-    """
-    # `generate` computes no KV for the last token, but a model's own loop may. After a hit of one
-    # token, that extra token could also be the cached one, computed again.
-    surplus = int(past.get_seq_length()) - (length - 1)
-    return surplus == 0 or (surplus == 1 and cached != 1)
-
-
 def _probe(model: Any) -> list[Any]:
     """Checks that the model's KV can be reused, and returns its KV tensors for one token."""
     if not hasattr(model, "generate") or not hasattr(model, "config"):
@@ -310,7 +304,7 @@ def _probe(model: Any) -> list[Any]:
         raise InvalidArgument(f"the prefixes of {type(model).__name__} cannot be reused: {why}")
     token = torch.zeros((1, 1), dtype=torch.long, device=model.device)
     past = _forward(model, token, DynamicCache(), attention_mask=torch.ones_like(token))
-    tensors = _tensors_of(past)
+    tensors = tensors_of(past)
     if not tensors or any(each is None or each.ndim != 4 or each.shape[2] != 1 for each in tensors):
         raise InvalidArgument(f"{type(model).__name__} does not keep K and V in a DynamicCache")
     if _keeps_state(model):
@@ -353,7 +347,7 @@ def _keeps_state(model: Any) -> bool:
         if interrupted:
             compute(range(2, 9), DynamicCache())
         _reset_rope_offsets(model)
-        return [each[:, :, -1].float() for each in _tensors_of(compute(range(2, 3), past))]
+        return [each[:, :, -1].float() for each in tensors_of(compute(range(2, 3), past))]
 
     training = [module for module in model.modules() if module.training]
     try:

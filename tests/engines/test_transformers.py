@@ -26,6 +26,9 @@ def test_hits_give_the_same_logits(tmp_path, name):
         "nothing_deprecated_is_used",
         "a_stream_that_may_be_wrong_raises",
         "an_early_end_is_stored",
+        "a_wrapped_generate_stores_its_response",
+        "built_in_models_with_unusual_caches_answer_rightly",
+        pytest.param("a_compiled_model_gets_hits", marks=pytest.mark.long),
         "other_weights_and_salts_miss",
         "token_types_of_plain_text_are_taken_and_are_in_the_keys",
         "a_model_that_remembers_its_last_call_is_refused",
@@ -42,6 +45,10 @@ def test_a_checkpoints_own_code_is_in_the_keys(tmp_path, node):
 
 def test_own_methods_get_hits_only_if_they_use_the_cache(tmp_path, node):
     check(tmp_path, "own_methods_get_hits_only_if_they_use_the_cache", address=node.address)
+
+
+def test_an_edited_output_costs_no_hit_and_hides_no_fault(tmp_path, node):
+    check(tmp_path, "an_edited_output_costs_no_hit_and_hides_no_fault", address=node.address)
 
 
 @pytest.mark.parametrize("name", ["qwen2_5_vl", "qwen3_vl"])

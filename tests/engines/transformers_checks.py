@@ -133,6 +133,57 @@ class WholePrompt(LlamaForCausalLM):
         return super().prepare_inputs_for_generation(input_ids, **kwargs)
 
 
+class Evicting(LlamaForCausalLM):
+    """It drops the KV of the fifth token after each step, as a cache with attention sinks does."""
+
+    first_layer = 0
+
+    def prepare_inputs_for_generation(self, input_ids, **kwargs):
+        inputs = super().prepare_inputs_for_generation(input_ids, **kwargs)
+        if not kwargs.get("is_first_iteration"):
+            (past,) = (each for each in inputs.values() if isinstance(each, DynamicCache))
+            for layer in past.layers[self.first_layer :]:
+                kept = [at for at in range(layer.get_seq_length()) if at != 4]
+                layer.keys, layer.values = layer.keys[:, :, kept], layer.values[:, :, kept]
+        return inputs | {"attention_mask": None}
+
+
+class EvictingLater(Evicting):
+    """It leaves the first layer whole."""
+
+    first_layer = 1
+
+
+class Chunking(LlamaForCausalLM):
+    """Its `generate` computes the prompt's last token in a step of its own."""
+
+    def generate(self, input_ids, past_key_values=None, **kwargs):
+        if past_key_values is not None and past_key_values.get_seq_length() < 99:
+            with torch.no_grad():
+                rest = input_ids[:, past_key_values.get_seq_length() : 99]
+                self(rest, past_key_values=past_key_values, use_cache=True)
+        return super().generate(input_ids, past_key_values=past_key_values, **kwargs)
+
+
+class Retrying(LlamaForCausalLM):
+    """Its `generate` runs twice with the same arguments, and so with the same cache."""
+
+    def generate(self, input_ids, **kwargs):
+        super().generate(input_ids, **kwargs)
+        return super().generate(input_ids, **kwargs)
+
+
+class Unhooked(LlamaForCausalLM):
+    """Hooks do not see its calls."""
+
+    def __call__(self, *given, **named):
+        return self.forward(*given, **named)
+
+
+class UnhookedWholePrompt(Unhooked, WholePrompt):
+    pass
+
+
 class OldGenerate(LlamaForCausalLM):
     """Its `generate` knows only the old name, and has demands of its own on each call."""
 
@@ -146,8 +197,11 @@ class OldGenerate(LlamaForCausalLM):
 
 def own_methods_get_hits_only_if_they_use_the_cache(address):
     stock, model = make("llama"), make("llama")
-    sound, unsound = (OldForward, OldGenerate), (Recomputing, Refusing, LastTokenOnly, WholePrompt)
-    for kind, (tokens, shared) in itertools.product(sound + unsound, ((16, 48), (16, 0), (1, 1))):
+    sound = (OldForward, OldGenerate, Chunking, Unhooked)
+    unsound = (Recomputing, Refusing, LastTokenOnly, WholePrompt, UnhookedWholePrompt)
+    unsound += (Evicting, EvictingLater, Retrying)
+    hits_of_others = ((16, 48), (16, 0), (1, 1), (1, 98))
+    for kind, (tokens, shared) in itertools.product(sound + unsound, hits_of_others):
         model.__class__, ids = kind, prompt(100)
         salt = f"{kind} {shared}".encode()
         with (
@@ -162,6 +216,86 @@ def own_methods_get_hits_only_if_they_use_the_cache(address):
         said = ["without a prefix cache" in call.args[0] for call in warn.call_args_list]
         whole = 99 // tokens * tokens
         assert (hits, said) == (([shared, whole], []) if kind in sound else ([0, 0], [True])), kind
+
+
+EDITS = {
+    "cuts its end": lambda output: output[:, :-3],
+    "omits the prompt": lambda output: output[:, 100:],
+    "appends tokens": lambda output: torch.cat([output, output[:, :2]], 1),
+    "replaces a token": lambda output: output.index_fill(1, torch.tensor([100]), 9),
+}
+
+
+def an_edited_output_costs_no_hit_and_hides_no_fault(address):
+    stock, model, ids = make("llama"), make("llama"), prompt(100)
+    how = GREEDY | {"max_new_tokens": 20, "min_new_tokens": 20}
+    kinds = (LlamaForCausalLM, LastTokenOnly, WholePrompt, Evicting)
+    for kind, (name, edit) in itertools.product(kinds, EDITS.items()):
+
+        class Editing(kind):
+            def generate(self, *given, edit=edit, **named):
+                return edit(super().generate(*given, **named))
+
+        model.__class__, salt = Editing, f"{kind} {name}".encode()
+        with (
+            PrefixCache(stock, address, wait=True) as other,
+            PrefixCache(model, address, wait=True) as cache,
+        ):
+            # After this hit, LastTokenOnly skips three tokens, which is as many as one edit cuts.
+            answer(other, stock, torch.cat([ids[:, :96], prompt(20, 1)], 1), salt=salt)
+            output = cache.generate(ids, salt=salt, **how)
+            assert torch.equal(output, model.generate(ids, **how)), salt
+            assert cache.last.cached_tokens == (96 if kind is LlamaForCausalLM else 0), salt
+            # A next turn that starts with the edited output finds no wrong KV.
+            answer(other, stock, output, salt=salt)
+
+
+def a_wrapped_generate_stores_its_response():
+    model, ids = make("llama"), prompt(100)
+    model.generate = torch.inference_mode()(model.generate)
+    with PrefixCache(model, dram="64MiB") as cache:
+        output = cache.generate(ids, max_new_tokens=40, min_new_tokens=40, do_sample=False)
+        assert answer(cache, model, torch.cat([output, prompt(20, 1)], 1)) == 128
+    assert not model._forward_pre_hooks
+
+
+@mock.patch.dict(os.environ, TORCHDYNAMO_DISABLE="0")
+def a_compiled_model_gets_hits():
+    graphs = []
+    # With `fullgraph`, torch raises if a function needs too many recompilations.
+    how = {"backend": lambda graph, _: graphs.append(graph) or graph, "fullgraph": True}
+    for whole in (False, True):
+        torch.compiler.reset()
+        graphs.clear()
+        model = make("llama", num_hidden_layers=1)
+        with PrefixCache(model, dram="64MiB") as cache:
+            if whole:
+                model.compile(**how)
+            else:
+                model.forward = torch.compile(model.forward, **how)
+            for _ in range(2):
+                hits = []
+                for length in (100, 100, 120, 40, 70, 50):
+                    cache.generate(prompt(length), **GREEDY)
+                    hits.append(cache.last.cached_tokens)
+            assert hits == [96, 96, 112, 32, 64, 48]
+        assert graphs
+
+
+def built_in_models_with_unusual_caches_answer_rightly():
+    def hits(kind, lengths, **sizes):
+        torch.manual_seed(7)
+        config = AutoConfig.for_model(kind, vocab_size=2048, hidden_size=64, **sizes)
+        model = AutoModelForCausalLM.from_config(config).eval()
+        with PrefixCache(model, dram="64MiB") as cache:
+            return [answer(cache, model, prompt(length)) for length in lengths]
+
+    small = {"num_hidden_layers": 2, "num_attention_heads": 4, "initializer_range": 0.2}
+    # Phi-3 starts a new cache when a response reaches this length.
+    limit = {"original_max_position_embeddings": 64, "pad_token_id": 0, "eos_token_id": 2}
+    assert hits("phi3", (40, 60, 40), intermediate_size=64, **small, **limit) == [0, 32, 32]
+    assert hits("moshi", (20, 20, 60), ffn_dim=64, sliding_window=48, **small) == [0, 16, 0]
+    assert hits("prophetnet", (40, 40), num_decoder_layers=2, decoder_ffn_dim=64) == [0, 0]
 
 
 def a_stream_that_may_be_wrong_raises():

@@ -1,0 +1,72 @@
+"""Finds out which tokens a transformers model computed into its KV cache during `generate`.
+
+The output does not always tell. A model's own code may edit the output, drop the cache, or evict,
+skip or recompute tokens.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from transformers import GenerationMixin
+
+
+def tensors_of(past: Any) -> list[Any]:
+    """Returns each layer's K and V tensors, with the axes (sequence, head, token, element)."""
+    return [tensor for layer in past.layers for tensor in (layer.keys, layer.values)]
+
+
+class Steps:
+    """Records the tokens of each step that continues `prompt` from the KV in `past`."""
+
+    def __init__(self, prompt: list[int], past: Any) -> None:
+        self._prompt = prompt
+        self._past = past
+        self._cached = int(past.get_seq_length())
+        self._steps: list[Any] = []
+
+    @contextmanager
+    def watching(self, model: Any) -> Iterator[None]:
+        """Records the calls of `model`, or of the model inside it if it is a wrapper."""
+        inner = next((each for each in model.modules() if isinstance(each, GenerationMixin)), None)
+        with ExitStack() as stack:
+            if inner is not None:
+                stack.enter_context(inner.register_forward_pre_hook(self._record, with_kwargs=True))
+            yield
+
+    def computed(self, output: list[int]) -> list[int] | None:
+        """Returns the prompt and as much of the response as is known to have KV in the cache.
+
+        Returns None if the model did not continue from the cached tokens.
+        """
+        prompt, cached, length = self._prompt, self._cached, int(self._past.get_seq_length())
+        if length < len(prompt) or any(each.shape[2] != length for each in tensors_of(self._past)):
+            return None
+        # `generate` computes no KV for the output's last token, but a model's own loop may. After a
+        # hit of one token, the extra token could also be the cached one, computed again.
+        matches_output = length == len(output) - 1 or (length == len(output) and cached != 1)
+        usual_sizes = [len(prompt) - cached] + [1] * (length - len(prompt))
+        if not matches_output and [len(step) for step in self._steps] != usual_sizes:
+            return None
+        fed = prompt[:cached] + (torch.cat(self._steps).tolist() if self._steps else [])
+        if len(fed) < length:  # Some steps were not recorded, so rely on the output.
+            fed = output
+        if fed[: len(prompt)] != prompt:
+            return None
+        pairs = zip(fed[:length], output, strict=False)
+        common = [token for token, _ in itertools.takewhile(lambda two: two[0] == two[1], pairs)]
+        return max(prompt, common, key=len)
+
+    def _record(self, _: Any, given: tuple[Any, ...], named: dict[str, Any] | None = None) -> None:
+        # torch omits `named` if another thread calls the model while the hook is added or removed.
+        # Inside compiled code, a growing list would cause a recompilation at each step.
+        if named is None or torch.compiler.is_compiling():
+            return
+        tokens = given[0] if given else named.get("input_ids")
+        ours = any(each is self._past for each in (*given, *named.values()))
+        if ours and isinstance(tokens, torch.Tensor):
+            self._steps.append(tokens.flatten().clone())
