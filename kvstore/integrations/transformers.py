@@ -21,8 +21,7 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from transformers import DynamicCache, GenerationMixin
-from transformers.cache_utils import DynamicLayer, DynamicSlidingWindowLayer
+from transformers import DynamicCache, GenerationMixin, cache_utils
 
 import kvstore
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
@@ -45,6 +44,14 @@ _MODELS_WITH_POSITION_STATE: Final = ("glm_image",)
 _MODELS_WITH_ONE_TOKEN_STEPS: Final = ("prophetnet",)
 # These models apply their sliding window only through their cache, and not through a mask.
 _MODELS_WITHOUT_WINDOW_MASK: Final = ("moshi",)
+# These models drop a cache within `original_max_position_embeddings` once the sequence exceeds it.
+_MODELS_THAT_START_OVER: Final = ("phi3", "phimoe", "phi4_multimodal")
+# Newer releases of transformers use DummyLayer for a layer that keeps nothing, as in Gemma 3n.
+_KV_LAYERS: Final = {
+    cache_utils.DynamicLayer,
+    cache_utils.DynamicSlidingWindowLayer,
+    getattr(cache_utils, "DummyLayer", None),
+}
 # These inputs are accepted only if they are all zeros, as they are for plain text.
 _TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")
 _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
@@ -161,6 +168,8 @@ class PrefixCache:
         prompt = input_ids[0].tolist()
         # The last token is never loaded, because the model must compute its logits.
         past, answered = self._load(self.store.keys(prompt[:-1], salt=salt))
+        if _starts_over(self._model.config, past.get_seq_length(), len(prompt)):
+            past = DynamicCache()
         cached, steps = past.get_seq_length(), Steps(prompt, past)
         name = _cache_name(self._model.generate)
         try:
@@ -172,7 +181,8 @@ class PrefixCache:
                 raise
             self._give_up("rejects the KV cache")
             return self._generate_uncached(input_ids, arguments)
-        computed = steps.computed(getattr(output, "sequences", output)[0].tolist())
+        sequence = getattr(output, "sequences", output)[0].tolist()
+        computed = steps.computed(sequence, trusted=_is_stock_generate(self._model.generate))
         if computed is None:
             self._give_up("does not continue from the KV cache")
             streamed = arguments.get("streamer") is not None
@@ -266,13 +276,22 @@ def _dtype_and_device(model: Any) -> str:
     return f"{model.dtype} on {model.device}{under}"
 
 
+def _starts_over(config: Any, cached: int, prompt_tokens: int) -> bool:
+    """Returns whether the model would drop the `cached` tokens and compute the whole prompt."""
+    limit = getattr(config, "original_max_position_embeddings", None) or prompt_tokens
+    return config.model_type in _MODELS_THAT_START_OVER and cached <= limit < prompt_tokens
+
+
+def _is_stock_generate(method: Any) -> bool:
+    return getattr(method, "__func__", None) is GenerationMixin.generate
+
+
 def _cache_name(method: Any) -> str:
     """Returns the name under which a model's `forward` or `generate` takes the KV cache.
 
     A model's own code may know only the old name, which transformers still accepts.
     """
-    stock = getattr(method, "__func__", None) is GenerationMixin.generate
-    knows_it = stock or _CACHE_NAME in inspect.signature(method).parameters
+    knows_it = _is_stock_generate(method) or _CACHE_NAME in inspect.signature(method).parameters
     return _CACHE_NAME if knows_it else "past_key_values"
 
 
@@ -294,7 +313,7 @@ def _probe(model: Any) -> list[Any]:
     both_ways = getattr(config, "use_bidirectional_attention", False) or not _is_causal(model)
     if model.config.is_encoder_decoder or both_ways:
         why = "its attention is not causal"
-    elif kinds - {DynamicLayer, DynamicSlidingWindowLayer} or getattr(model, "_is_stateful", False):
+    elif kinds - _KV_LAYERS or getattr(model, "_is_stateful", False):
         why = "it keeps more than keys and values, such as a recurrent state"
     elif model.config.model_type in _MODELS_WITH_POSITION_STATE:
         why = "it keeps the positions of its last prompt"

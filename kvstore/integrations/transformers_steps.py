@@ -38,10 +38,11 @@ class Steps:
                 stack.enter_context(inner.register_forward_pre_hook(self._record, with_kwargs=True))
             yield
 
-    def computed(self, output: list[int]) -> list[int] | None:
+    def computed(self, output: list[int], *, trusted: bool) -> list[int] | None:
         """Returns the prompt and as much of the response as is known to have KV in the cache.
 
-        Returns None if the model did not continue from the cached tokens.
+        Returns None if the model did not continue from the cached tokens. A `trusted` output is
+        known to be unedited.
         """
         prompt, cached, length = self._prompt, self._cached, int(self._past.get_seq_length())
         if length < len(prompt) or any(each.shape[2] != length for each in tensors_of(self._past)):
@@ -57,6 +58,8 @@ class Steps:
             fed = output
         if fed[: len(prompt)] != prompt:
             return None
+        if not self._steps and not trusted:
+            return prompt
         pairs = zip(fed[:length], output, strict=False)
         common = [token for token, _ in itertools.takewhile(lambda two: two[0] == two[1], pairs)]
         return max(prompt, common, key=len)

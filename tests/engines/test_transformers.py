@@ -26,6 +26,7 @@ def test_hits_give_the_same_logits(tmp_path, name):
         "nothing_deprecated_is_used",
         "a_stream_that_may_be_wrong_raises",
         "an_early_end_is_stored",
+        "a_response_that_no_hook_saw_is_stored_only_by_the_stock_generate",
         "a_wrapped_generate_stores_its_response",
         "built_in_models_with_unusual_caches_answer_rightly",
         pytest.param("a_compiled_model_gets_hits", marks=pytest.mark.long),

@@ -250,6 +250,18 @@ def an_edited_output_costs_no_hit_and_hides_no_fault(address):
             answer(other, stock, output, salt=salt)
 
 
+def a_response_that_no_hook_saw_is_stored_only_by_the_stock_generate():
+    class Own(Unhooked, OldGenerate):
+        pass
+
+    model = make("llama")
+    for kind, stored in ((Unhooked, 112), (Own, 96)):
+        model.__class__ = kind
+        with PrefixCache(model, dram="64MiB") as cache:
+            answer(cache, model, prompt(110))
+            assert cache.last.stored_tokens == stored
+
+
 def a_wrapped_generate_stores_its_response():
     model, ids = make("llama"), prompt(100)
     model.generate = torch.inference_mode()(model.generate)
@@ -291,9 +303,15 @@ def built_in_models_with_unusual_caches_answer_rightly():
             return [answer(cache, model, prompt(length)) for length in lengths]
 
     small = {"num_hidden_layers": 2, "num_attention_heads": 4, "initializer_range": 0.2}
-    # Phi-3 starts a new cache when a response reaches this length.
+    # Phi-3 starts a new cache when a prompt or a response exceeds this limit.
+    lengths = (40, 60, 100, 100, 40)
     limit = {"original_max_position_embeddings": 64, "pad_token_id": 0, "eos_token_id": 2}
-    assert hits("phi3", (40, 60, 40), intermediate_size=64, **small, **limit) == [0, 32, 32]
+    assert hits("phi3", lengths, intermediate_size=64, **small, **limit) == [0, 32, 0, 96, 32]
+    # PhiMoE has no such limit by default.
+    assert hits("phimoe", (40, 40), intermediate_size=64, num_key_value_heads=2, **small) == [0, 32]
+    shared = {"num_kv_shared_layers": 2, "layer_types": ["sliding_attention", "full_attention"] * 2}
+    shared |= {"num_hidden_layers": 4, "intermediate_size": 64, "vocab_size_per_layer_input": 2048}
+    assert hits("gemma3n_text", (40, 40), sliding_window=24, **shared) == [0, 32]
     assert hits("moshi", (20, 20, 60), ffn_dim=64, sliding_window=48, **small) == [0, 16, 0]
     assert hits("prophetnet", (40, 40), num_decoder_layers=2, decoder_ffn_dim=64) == [0, 0]
 
