@@ -32,7 +32,7 @@ from kvstore.integrations.connection import (
     token_of_environment,
 )
 from kvstore.integrations.remote_code import code_digest, remote_classes
-from kvstore.integrations.transformers_steps import Steps, tensors_of
+from kvstore.integrations.transformers_steps import Steps, tensors_of, unwrapped
 from kvstore.integrations.weights import model_name, private_name
 
 _log = logging.getLogger("kvstore.transformers")
@@ -40,11 +40,13 @@ _SAMPLES: Final = 256  # The fingerprint samples about this many values of each 
 _VOLATILE: Final = ("transformers_version", "_name_or_path", "use_cache", "architectures")
 # KV tensors count as equal if they differ by at most 5%, which allows for rounding on the GPU.
 _KV_TOLERANCE: Final = 0.05
+_RECOMPUTED_TOKENS: Final = 16
 _MODELS_WITH_POSITION_STATE: Final = ("glm_image",)
+# These models fail if a step adds several tokens to a cache that is not empty.
 _MODELS_WITH_ONE_TOKEN_STEPS: Final = ("prophetnet",)
 # These models apply their sliding window only through their cache, and not through a mask.
 _MODELS_WITHOUT_WINDOW_MASK: Final = ("moshi",)
-# These models drop a cache within `original_max_position_embeddings` once the sequence exceeds it.
+# These models discard their cache when the sequence outgrows `original_max_position_embeddings`.
 _MODELS_THAT_START_OVER: Final = ("phi3", "phimoe", "phi4_multimodal")
 # Newer releases of transformers use DummyLayer for a layer that keeps nothing, as in Gemma 3n.
 _KV_LAYERS: Final = {
@@ -182,7 +184,8 @@ class PrefixCache:
             self._give_up("rejects the KV cache")
             return self._generate_uncached(input_ids, arguments)
         sequence = getattr(output, "sequences", output)[0].tolist()
-        computed = steps.computed(sequence, trusted=_is_stock_generate(self._model.generate))
+        holds = functools.partial(_holds_end_of, unwrapped(self._model), past)
+        computed = steps.computed(sequence, trusted=_leaves_output_alone(self._model), holds=holds)
         if computed is None:
             self._give_up("does not continue from the KV cache")
             streamed = arguments.get("streamer") is not None
@@ -286,6 +289,12 @@ def _is_stock_generate(method: Any) -> bool:
     return getattr(method, "__func__", None) is GenerationMixin.generate
 
 
+def _leaves_output_alone(model: Any) -> bool:
+    """Returns whether both `generate` and its decoding loop are those of transformers."""
+    loops = {getattr(kind, "_sample", None) for kind in (type(unwrapped(model)), GenerationMixin)}
+    return _is_stock_generate(model.generate) and len(loops) == 1
+
+
 def _cache_name(method: Any) -> str:
     """Returns the name under which a model's `forward` or `generate` takes the KV cache.
 
@@ -300,6 +309,28 @@ def _forward(model: Any, input_ids: Any, past: Any, **arguments: Any) -> Any:
     with torch.no_grad():
         model(input_ids, use_cache=True, **arguments, **{_cache_name(model.forward): past})
     return past
+
+
+def _holds_end_of(model: Any, past: Any, tokens: list[int]) -> bool:
+    """Returns whether `past` has the KV of the last few `tokens` at their positions.
+
+    The first layer's KV depends only on a token and its position, so the earlier tokens need not be
+    computed again.
+    """
+    first, again = max(len(tokens) - _RECOMPUTED_TOKENS, 0), DynamicCache()
+    named = {"use_cache": True, _cache_name(model.forward): again}
+    if "position_ids" in inspect.signature(model.forward).parameters:
+        named["position_ids"] = torch.arange(first, len(tokens), device=model.device)[None]
+    with torch.no_grad():  # Calling `forward` spares `model.compile()` another compilation.
+        model.forward(torch.tensor([tokens[first:]], device=model.device), **named)
+    found = [each[:, :, first : len(tokens)] for each in tensors_of(past)[:2]]
+    return not _differ(tensors_of(again)[:2], found)
+
+
+def _differ(ones: list[Any], others: list[Any]) -> bool:
+    """Returns whether two lists of KV tensors differ by more than rounding."""
+    pairs = ((one.float(), other.float()) for one, other in zip(ones, others, strict=True))
+    return any((one - other).norm() > _KV_TOLERANCE * one.norm() for one, other in pairs)
 
 
 def _probe(model: Any) -> list[Any]:
@@ -366,17 +397,16 @@ def _keeps_state(model: Any) -> bool:
         if interrupted:
             compute(range(2, 9), DynamicCache())
         _reset_rope_offsets(model)
-        return [each[:, :, -1].float() for each in tensors_of(compute(range(2, 3), past))]
+        return [each[:, :, -1] for each in tensors_of(compute(range(2, 3), past))]
 
     training = [module for module in model.modules() if module.training]
     try:
         for module in training:  # Disable dropout, so that the two runs can be compared.
             module.training = False
-        pairs = zip(continued(interrupted=False), continued(interrupted=True), strict=True)
+        return _differ(continued(interrupted=False), continued(interrupted=True))
     finally:
         for module in training:
             module.training = True
-    return any((one - other).norm() > _KV_TOLERANCE * one.norm() for one, other in pairs)
 
 
 def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:

@@ -7,8 +7,8 @@ skip or recompute tokens.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -18,6 +18,11 @@ from transformers import GenerationMixin
 def tensors_of(past: Any) -> list[Any]:
     """Returns each layer's K and V tensors, with the axes (sequence, head, token, element)."""
     return [tensor for layer in past.layers for tensor in (layer.keys, layer.values)]
+
+
+def unwrapped(model: Any) -> Any:
+    """Returns `model`, or the transformers model inside it if it is a wrapper."""
+    return next((each for each in model.modules() if isinstance(each, GenerationMixin)), model)
 
 
 class Steps:
@@ -31,35 +36,40 @@ class Steps:
 
     @contextmanager
     def watching(self, model: Any) -> Iterator[None]:
-        """Records the calls of `model`, or of the model inside it if it is a wrapper."""
-        inner = next((each for each in model.modules() if isinstance(each, GenerationMixin)), None)
-        with ExitStack() as stack:
-            if inner is not None:
-                stack.enter_context(inner.register_forward_pre_hook(self._record, with_kwargs=True))
+        """Records the calls of `model`."""
+        with unwrapped(model).register_forward_pre_hook(self._record, with_kwargs=True):
             yield
 
-    def computed(self, output: list[int], *, trusted: bool) -> list[int] | None:
+    def computed(
+        self, output: list[int], *, trusted: bool, holds: Callable[[list[int]], bool]
+    ) -> list[int] | None:
         """Returns the prompt and as much of the response as is known to have KV in the cache.
 
         Returns None if the model did not continue from the cached tokens. A `trusted` output is
-        known to be unedited.
+        known to be unedited. `holds` tells, at the cost of one more step, whether the cache has
+        the end of a sequence in its place.
         """
         prompt, cached, length = self._prompt, self._cached, int(self._past.get_seq_length())
         if length < len(prompt) or any(each.shape[2] != length for each in tensors_of(self._past)):
             return None
-        # `generate` computes no KV for the output's last token, but a model's own loop may. After a
-        # hit of one token, the extra token could also be the cached one, computed again.
-        matches_output = length == len(output) - 1 or (length == len(output) and cached != 1)
+        recorded = torch.cat(self._steps).tolist() if self._steps else []
+        fed = prompt[:cached] + recorded
         usual_sizes = [len(prompt) - cached] + [1] * (length - len(prompt))
-        if not matches_output and [len(step) for step in self._steps] != usual_sizes:
-            return None
-        fed = prompt[:cached] + (torch.cat(self._steps).tolist() if self._steps else [])
-        if len(fed) < length:  # Some steps were not recorded, so rely on the output.
-            fed = output
+        if [len(step) for step in self._steps] != usual_sizes:
+            # The steps do not vouch for the cache, so the output must. `generate` computes no KV
+            # for the output's last token, but a model's own loop may. After a hit of one token, the
+            # extra token could also be the cached one, computed again.
+            fits = length == len(output) - 1 or (length == len(output) and cached != 1)
+            if not fits or output[: len(prompt)] != prompt:
+                return None
+            # An edited output can have the cache's length by chance.
+            kept = output[:length]
+            if not (trusted or fed == kept or (holds(prompt) and holds(kept))):
+                return None
+            if len(fed) < length:  # Some steps were not recorded.
+                fed = kept if trusted else prompt + recorded
         if fed[: len(prompt)] != prompt:
             return None
-        if not self._steps and not trusted:
-            return prompt
         pairs = zip(fed[:length], output, strict=False)
         common = [token for token, _ in itertools.takewhile(lambda two: two[0] == two[1], pairs)]
         return max(prompt, common, key=len)

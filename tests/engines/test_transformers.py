@@ -48,6 +48,10 @@ def test_own_methods_get_hits_only_if_they_use_the_cache(tmp_path, node):
     check(tmp_path, "own_methods_get_hits_only_if_they_use_the_cache", address=node.address)
 
 
+def test_an_edit_that_offsets_a_fault_hides_nothing(tmp_path, node):
+    check(tmp_path, "an_edit_that_offsets_a_fault_hides_nothing", address=node.address)
+
+
 def test_an_edited_output_costs_no_hit_and_hides_no_fault(tmp_path, node):
     check(tmp_path, "an_edited_output_costs_no_hit_and_hides_no_fault", address=node.address)
 

@@ -165,6 +165,18 @@ class Chunking(LlamaForCausalLM):
         return super().generate(input_ids, past_key_values=past_key_values, **kwargs)
 
 
+class Overshooting(LlamaForCausalLM):
+    """Its `generate` computes two steps too many, and then removes them from the cache."""
+
+    def generate(self, input_ids, past_key_values=None, **kwargs):
+        output = super().generate(input_ids, past_key_values=past_key_values, **kwargs)
+        if past_key_values is not None:
+            for _ in range(2):
+                self(prompt(1), past_key_values=past_key_values, use_cache=True)
+            past_key_values.crop(-2)
+        return output
+
+
 class Retrying(LlamaForCausalLM):
     """Its `generate` runs twice with the same arguments, and so with the same cache."""
 
@@ -197,7 +209,7 @@ class OldGenerate(LlamaForCausalLM):
 
 def own_methods_get_hits_only_if_they_use_the_cache(address):
     stock, model = make("llama"), make("llama")
-    sound = (OldForward, OldGenerate, Chunking, Unhooked)
+    sound = (OldForward, OldGenerate, Chunking, Overshooting, Unhooked)
     unsound = (Recomputing, Refusing, LastTokenOnly, WholePrompt, UnhookedWholePrompt)
     unsound += (Evicting, EvictingLater, Retrying)
     hits_of_others = ((16, 48), (16, 0), (1, 1), (1, 98))
@@ -250,12 +262,69 @@ def an_edited_output_costs_no_hit_and_hides_no_fault(address):
             answer(other, stock, output, salt=salt)
 
 
+class UnhookedPrefill(LlamaForCausalLM):
+    """Hooks see only its steps of one token."""
+
+    def __call__(self, *given, **named):
+        tokens = given[0] if given else named["input_ids"]
+        return (super().__call__ if tokens.shape[1] == 1 else self.forward)(*given, **named)
+
+
+class CountingPositions(LastTokenOnly):
+    """It takes the positions from the cache's length, so skipped tokens leave no gap."""
+
+    def prepare_inputs_for_generation(self, input_ids, **kwargs):
+        return super().prepare_inputs_for_generation(input_ids, **kwargs) | {"position_ids": None}
+
+
+def an_edit_that_offsets_a_fault_hides_nothing(address):
+    """Each edit changes the output's length by just as much as the fault changes the cache's."""
+    stock, model, ids = make("llama"), make("llama"), prompt(100)
+    faults = [
+        (Evicting, 4, lambda output: output[:, :-3]),
+        (LastTokenOnly, 20, lambda output: output[:, :-3]),
+        (CountingPositions, 40, lambda output: torch.cat([output[:, :100], output[:, 103:]], 1)),
+        (Retrying, 4, lambda output: torch.cat([output, prompt(100, 3)], 1)),
+        (LlamaForCausalLM, 40, EDITS["replaces a token"]),
+    ]
+    hooks = ((), (Unhooked,), (UnhookedPrefill,))
+    for (kind, count, edit), hook, method in itertools.product(
+        faults, hooks, ("generate", "_sample")
+    ):
+        if (kind, method) == (Retrying, "_sample"):
+            continue
+
+        class Editing(*hook, kind):
+            pass
+
+        inner = getattr(Editing, method)
+
+        def edited(self, *given, inner=inner, edit=edit, **named):
+            return edit(inner(self, *given, **named))
+
+        setattr(Editing, method, edited)
+        model.__class__, salt = Editing, f"{kind} {hook} {method}".encode()
+        how = GREEDY | {"max_new_tokens": count, "min_new_tokens": count}
+        with (
+            PrefixCache(stock, address, wait=True) as other,
+            PrefixCache(model, address, wait=True) as cache,
+        ):
+            answer(other, stock, torch.cat([ids[:, :96], prompt(20, 1)], 1), salt=salt)
+            output = cache.generate(ids, salt=salt, **how)
+            assert torch.equal(output, model.generate(ids, **how)), salt
+            assert cache.last.cached_tokens == (96 if kind is LlamaForCausalLM else 0), salt
+            answer(other, stock, output, salt=salt)
+
+
 def a_response_that_no_hook_saw_is_stored_only_by_the_stock_generate():
     class Own(Unhooked, OldGenerate):
         pass
 
+    class OwnPrefill(UnhookedPrefill, OldGenerate):
+        pass
+
     model = make("llama")
-    for kind, stored in ((Unhooked, 112), (Own, 96)):
+    for kind, stored in ((Unhooked, 112), (Own, 96), (OwnPrefill, 112)):
         model.__class__ = kind
         with PrefixCache(model, dram="64MiB") as cache:
             answer(cache, model, prompt(110))
@@ -276,7 +345,7 @@ def a_compiled_model_gets_hits():
     graphs = []
     # With `fullgraph`, torch raises if a function needs too many recompilations.
     how = {"backend": lambda graph, _: graphs.append(graph) or graph, "fullgraph": True}
-    for whole in (False, True):
+    for whole, wrapped in ((False, False), (True, False), (True, True)):
         torch.compiler.reset()
         graphs.clear()
         model = make("llama", num_hidden_layers=1)
@@ -285,6 +354,8 @@ def a_compiled_model_gets_hits():
                 model.compile(**how)
             else:
                 model.forward = torch.compile(model.forward, **how)
+            if wrapped:
+                model.generate = torch.no_grad()(model.generate)
             for _ in range(2):
                 hits = []
                 for length in (100, 100, 120, 40, 70, 50):
