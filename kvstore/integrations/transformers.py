@@ -15,6 +15,7 @@ import inspect
 import itertools
 import json
 import logging
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -184,7 +185,7 @@ class PrefixCache:
             self._give_up("rejects the KV cache")
             return self._generate_uncached(input_ids, arguments)
         sequence = getattr(output, "sequences", output)[0].tolist()
-        holds = functools.partial(_holds_end_of, unwrapped(self._model), past)
+        holds = functools.partial(_holds_end_of, unwrapped(self._model), past, arguments)
         computed = steps.computed(sequence, trusted=_leaves_output_alone(self._model), holds=holds)
         if computed is None:
             self._give_up("does not continue from the KV cache")
@@ -311,20 +312,37 @@ def _forward(model: Any, input_ids: Any, past: Any, **arguments: Any) -> Any:
     return past
 
 
-def _holds_end_of(model: Any, past: Any, tokens: list[int]) -> bool:
+def _holds_end_of(model: Any, past: Any, arguments: dict[str, Any], tokens: list[int]) -> bool:
     """Returns whether `past` has the KV of the last few `tokens` at their positions.
 
-    The first layer's KV depends only on a token and its position, so the earlier tokens need not be
-    computed again.
+    It compares only the first layer, whose KV does not depend on the earlier tokens.
     """
-    first, again = max(len(tokens) - _RECOMPUTED_TOKENS, 0), DynamicCache()
-    named = {"use_cache": True, _cache_name(model.forward): again}
-    if "position_ids" in inspect.signature(model.forward).parameters:
-        named["position_ids"] = torch.arange(first, len(tokens), device=model.device)[None]
-    with torch.no_grad():  # Calling `forward` spares `model.compile()` another compilation.
-        model.forward(torch.tensor([tokens[first:]], device=model.device), **named)
+    first = max(len(tokens) - _RECOMPUTED_TOKENS, 0)
+    try:
+        vocabulary = model.get_input_embeddings().num_embeddings
+    except (AttributeError, NotImplementedError):  # A model's own code may hide its embedding.
+        vocabulary = getattr(model.config, "vocab_size", math.inf)
+    if not all(0 <= token < vocabulary for token in tokens[first:]):
+        return False
+    ids = torch.tensor([tokens[first:]], device=model.device)
+    types = {name: 0 * ids for name in _TOKEN_TYPES if arguments.get(name) is not None}
     found = [each[:, :, first : len(tokens)] for each in tensors_of(past)[:2]]
-    return not _differ(tensors_of(again)[:2], found)
+
+    def finds(again: Any, **named: Any) -> bool:
+        named |= {"use_cache": True, _cache_name(model.forward): again, **types}
+        with torch.no_grad():  # Calling `forward` spares `model.compile()` another compilation.
+            model.forward(ids, **named)
+        return not _differ([each[:, :, -ids.shape[1] :] for each in tensors_of(again)[:2]], found)
+
+    takes_positions = "position_ids" in inspect.signature(model.forward).parameters
+    positions = torch.arange(first, len(tokens), device=model.device)[None]
+    if takes_positions and finds(DynamicCache(), position_ids=positions):
+        return True
+    # Some models count positions from the cache's length. They need a copy of the earlier KV.
+    earlier = DynamicCache()
+    for number, layer in enumerate(past.layers if first else ()):
+        earlier.update(layer.keys[:, :, :first], layer.values[:, :, :first], number)
+    return finds(earlier)
 
 
 def _differ(ones: list[Any], others: list[Any]) -> bool:

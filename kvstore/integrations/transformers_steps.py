@@ -33,6 +33,9 @@ class Steps:
         self._past = past
         self._cached = int(past.get_seq_length())
         self._steps: list[Any] = []
+        self._fed = self._cached
+        # For each count of fed tokens, this has the first layer's K of the cache's last token then.
+        self._ends: dict[int, Any] = {}
 
     @contextmanager
     def watching(self, model: Any) -> Iterator[None]:
@@ -46,7 +49,7 @@ class Steps:
         """Returns the prompt and as much of the response as is known to have KV in the cache.
 
         Returns None if the model did not continue from the cached tokens. A `trusted` output is
-        known to be unedited. `holds` tells, at the cost of one more step, whether the cache has
+        known to be unedited. `holds` tells, at the cost of a short step, whether the cache has
         the end of a sequence in its place.
         """
         prompt, cached, length = self._prompt, self._cached, int(self._past.get_seq_length())
@@ -64,7 +67,8 @@ class Steps:
                 return None
             # An edited output can have the cache's length by chance.
             kept = output[:length]
-            if not (trusted or fed == kept or (holds(prompt) and holds(kept))):
+            explained = fed[:length] == kept and self._lost_only_its_end(length)
+            if not (trusted or explained or (holds(prompt) and holds(kept))):
                 return None
             if len(fed) < length:  # Some steps were not recorded.
                 fed = kept if trusted else prompt + recorded
@@ -74,6 +78,14 @@ class Steps:
         common = [token for token, _ in itertools.takewhile(lambda two: two[0] == two[1], pairs)]
         return max(prompt, common, key=len)
 
+    def _lost_only_its_end(self, length: int) -> bool:
+        """Returns whether the cache has the first `length` fed tokens, as after a surplus step."""
+        end = self._ends.get(length)
+        return length == self._fed or (end is not None and torch.equal(end, self._last_key()))
+
+    def _last_key(self) -> Any:
+        return self._past.layers[0].keys[:, :, -1]
+
     def _record(self, _: Any, given: tuple[Any, ...], named: dict[str, Any] | None = None) -> None:
         # torch omits `named` if another thread calls the model while the hook is added or removed.
         # Inside compiled code, a growing list would cause a recompilation at each step.
@@ -82,4 +94,7 @@ class Steps:
         tokens = given[0] if given else named.get("input_ids")
         ours = any(each is self._past for each in (*given, *named.values()))
         if ours and isinstance(tokens, torch.Tensor):
+            if self._past.get_seq_length():
+                self._ends[self._fed] = self._last_key().clone()
             self._steps.append(tokens.flatten().clone())
+            self._fed += tokens.numel()

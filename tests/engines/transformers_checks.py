@@ -285,12 +285,12 @@ def an_edit_that_offsets_a_fault_hides_nothing(address):
         (LastTokenOnly, 20, lambda output: output[:, :-3]),
         (CountingPositions, 40, lambda output: torch.cat([output[:, :100], output[:, 103:]], 1)),
         (Retrying, 4, lambda output: torch.cat([output, prompt(100, 3)], 1)),
+        (Retrying, 4, lambda output: torch.cat([output, -prompt(100, 3)], 1)),
         (LlamaForCausalLM, 40, EDITS["replaces a token"]),
     ]
     hooks = ((), (Unhooked,), (UnhookedPrefill,))
-    for (kind, count, edit), hook, method in itertools.product(
-        faults, hooks, ("generate", "_sample")
-    ):
+    cases = itertools.product(faults, hooks, ("generate", "_sample"))
+    for number, ((kind, count, edit), hook, method) in enumerate(cases):
         if (kind, method) == (Retrying, "_sample"):
             continue
 
@@ -303,7 +303,7 @@ def an_edit_that_offsets_a_fault_hides_nothing(address):
             return edit(inner(self, *given, **named))
 
         setattr(Editing, method, edited)
-        model.__class__, salt = Editing, f"{kind} {hook} {method}".encode()
+        model.__class__, salt = Editing, f"{number} {kind} {hook} {method}".encode()
         how = GREEDY | {"max_new_tokens": count, "min_new_tokens": count}
         with (
             PrefixCache(stock, address, wait=True) as other,
@@ -313,7 +313,7 @@ def an_edit_that_offsets_a_fault_hides_nothing(address):
             output = cache.generate(ids, salt=salt, **how)
             assert torch.equal(output, model.generate(ids, **how)), salt
             assert cache.last.cached_tokens == (96 if kind is LlamaForCausalLM else 0), salt
-            answer(other, stock, output, salt=salt)
+            answer(other, stock, output.abs(), salt=salt)
 
 
 def a_response_that_no_hook_saw_is_stored_only_by_the_stock_generate():
@@ -329,6 +329,30 @@ def a_response_that_no_hook_saw_is_stored_only_by_the_stock_generate():
         with PrefixCache(model, dram="64MiB") as cache:
             answer(cache, model, prompt(110))
             assert cache.last.stored_tokens == stored
+
+
+def a_sound_model_that_no_hook_sees_keeps_its_hits():
+    sizes = {"vocab_size": 2048, "hidden_size": 64, "num_attention_heads": 4}
+    for kind, length in itertools.product(("bart", "gpt2", "roberta"), (10, 40)):
+        torch.manual_seed(7)
+        config = AutoConfig.for_model(kind, num_hidden_layers=2, is_decoder=True, **sizes)
+        config.decoder_layers = 2
+        model, ids = AutoModelForCausalLM.from_config(config).eval(), prompt(length)
+        model.__class__ = type(kind, (type(model),), {"__call__": type(model).forward})
+        model.generate = torch.no_grad()(model.generate)
+        more = {"token_type_ids": torch.zeros_like(ids)} if kind == "gpt2" else {}
+        with PrefixCache(model, block_tokens=8, dram="64MiB") as cache:
+            hits = [answer(cache, model, ids, **more) for _ in range(2)]
+        assert hits == [0, (length - 1) // 8 * 8], kind
+
+
+def a_surplus_step_costs_no_recomputation():
+    model, steps = make("llama"), []
+    model.__class__ = Overshooting
+    with PrefixCache(model, dram="64MiB") as cache:
+        model.model.register_forward_pre_hook(lambda *_: steps.append(None))
+        cache.generate(prompt(110), **GREEDY)
+        assert (len(steps), cache.last.stored_tokens) == (12 + 2, 112)
 
 
 def a_wrapped_generate_stores_its_response():
