@@ -186,13 +186,16 @@ class PrefixCache:
             return self._generate_uncached(input_ids, arguments)
         sequence = getattr(output, "sequences", output)[0].tolist()
         holds = functools.partial(_holds_end_of, unwrapped(self._model), past, arguments)
-        computed = steps.computed(sequence, trusted=_leaves_output_alone(self._model), holds=holds)
+        trusted = _leaves_output_alone(self._model)
+        computed = steps.computed(sequence, trusted=trusted, holds=holds)
         if computed is None:
             self._give_up("does not continue from the KV cache")
             streamed = arguments.get("streamer") is not None
-            if streamed and cached:
+            # Even without a hit, a `generate` that runs twice finds its first run's KV in `past`.
+            reused = past.get_seq_length() and not (trusted or steps.confirm(sequence))
+            if streamed and (cached or reused):
                 raise InvalidArgument(
-                    "the model did not continue from the cached prefix, so the streamed tokens may "
+                    "the model did not continue from the KV cache, so the streamed tokens may "
                     "be wrong; repeat the call, which will run without the store"
                 )
             if past.get_seq_length() and not streamed:

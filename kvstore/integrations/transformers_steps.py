@@ -25,6 +25,11 @@ def unwrapped(model: Any) -> Any:
     return next((each for each in model.modules() if isinstance(each, GenerationMixin)), model)
 
 
+def _agree(one: list[int], other: list[int]) -> bool:
+    """Returns whether one list starts with the other."""
+    return one[: len(other)] == other[: len(one)]
+
+
 class Steps:
     """Records the tokens of each step that continues `prompt` from the KV in `past`."""
 
@@ -55,10 +60,10 @@ class Steps:
         prompt, cached, length = self._prompt, self._cached, int(self._past.get_seq_length())
         if length < len(prompt) or any(each.shape[2] != length for each in tensors_of(self._past)):
             return None
-        recorded = torch.cat(self._steps).tolist() if self._steps else []
+        recorded = self._recorded()
         fed = prompt[:cached] + recorded
         usual_sizes = [len(prompt) - cached] + [1] * (length - len(prompt))
-        if [len(step) for step in self._steps] != usual_sizes:
+        if [len(step) for step in self._steps] != usual_sizes or not self.confirm(output):
             # The steps do not vouch for the cache, so the output must. `generate` computes no KV
             # for the output's last token, but a model's own loop may. After a hit of one token, the
             # extra token could also be the cached one, computed again.
@@ -77,6 +82,18 @@ class Steps:
         pairs = zip(fed[:length], output, strict=False)
         common = [token for token, _ in itertools.takewhile(lambda two: two[0] == two[1], pairs)]
         return max(prompt, common, key=len)
+
+    def confirm(self, output: list[int]) -> bool:
+        """Returns whether steps were recorded, and `output` has their tokens.
+
+        The output may omit the prompt, end early or go on.
+        """
+        fed = self._prompt[: self._cached] + self._recorded()
+        first = 0 if _agree(self._prompt, output) else len(self._prompt)
+        return bool(self._steps) and _agree(fed[first:], output)
+
+    def _recorded(self) -> list[int]:
+        return list(torch.cat(self._steps).tolist()) if self._steps else []
 
     def _lost_only_its_end(self, length: int) -> bool:
         """Returns whether the cache has the first `length` fed tokens, as after a surplus step."""

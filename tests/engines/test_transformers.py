@@ -29,6 +29,7 @@ def test_hits_give_the_same_logits(tmp_path, name):
         "a_response_that_no_hook_saw_is_stored_only_by_the_stock_generate",
         "a_sound_model_that_no_hook_sees_keeps_its_hits",
         "a_surplus_step_costs_no_recomputation",
+        "a_second_stage_that_skips_tokens_is_noticed",
         "a_wrapped_generate_stores_its_response",
         "built_in_models_with_unusual_caches_answer_rightly",
         pytest.param("a_compiled_model_gets_hits", marks=pytest.mark.long),

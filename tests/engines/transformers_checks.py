@@ -185,6 +185,10 @@ class Retrying(LlamaForCausalLM):
         return super().generate(input_ids, **kwargs)
 
 
+class RetryingLastTokenOnly(Retrying, LastTokenOnly):
+    """Its steps have the usual sizes, although the second run starts from the first one's KV."""
+
+
 class Unhooked(LlamaForCausalLM):
     """Hooks do not see its calls."""
 
@@ -211,7 +215,7 @@ def own_methods_get_hits_only_if_they_use_the_cache(address):
     stock, model = make("llama"), make("llama")
     sound = (OldForward, OldGenerate, Chunking, Overshooting, Unhooked)
     unsound = (Recomputing, Refusing, LastTokenOnly, WholePrompt, UnhookedWholePrompt)
-    unsound += (Evicting, EvictingLater, Retrying)
+    unsound += (Evicting, EvictingLater, Retrying, RetryingLastTokenOnly)
     hits_of_others = ((16, 48), (16, 0), (1, 1), (1, 98))
     for kind, (tokens, shared) in itertools.product(sound + unsound, hits_of_others):
         model.__class__, ids = kind, prompt(100)
@@ -314,6 +318,24 @@ def an_edit_that_offsets_a_fault_hides_nothing(address):
             assert torch.equal(output, model.generate(ids, **how)), salt
             assert cache.last.cached_tokens == (96 if kind is LlamaForCausalLM else 0), salt
             answer(other, stock, output.abs(), salt=salt)
+
+
+def a_second_stage_that_skips_tokens_is_noticed():
+    model, ids = make("llama"), prompt(100)
+    how = {"max_new_tokens": 6, "min_new_tokens": 6, "do_sample": False}
+    for kind, first in [(LlamaForCausalLM, 0), *itertools.product([LastTokenOnly], (0, 100, 109))]:
+
+        class TwoStages(kind):
+            def generate(self, input_ids, first=first, **named):
+                thought = torch.cat([super().generate(input_ids, **named), prompt(3, 1)], 1)
+                mask = torch.ones_like(thought)
+                return super().generate(thought, attention_mask=mask, **named)[:, first:]
+
+        model.__class__ = TwoStages
+        with PrefixCache(model, dram="64MiB") as cache:
+            for _ in range(2):
+                assert torch.equal(cache.generate(ids, **how), model.generate(ids, **how)), first
+            assert cache.last.cached_tokens == (96 if kind is LlamaForCausalLM else 0), first
 
 
 def a_response_that_no_hook_saw_is_stored_only_by_the_stock_generate():
@@ -419,6 +441,14 @@ def a_stream_that_may_be_wrong_raises():
         with refused("the streamed tokens may be wrong"):
             answer(cache, model, ids, streamer=mock.Mock())
         assert answer(cache, model, ids, streamer=mock.Mock()) == 0
+    # Without a hit, only a second run that reuses the cache can go wrong.
+    model.__class__ = Retrying
+    with PrefixCache(model, dram="64MiB") as cache, refused("the streamed tokens may be wrong"):
+        answer(cache, model, ids, streamer=mock.Mock())
+    for kinds in ((Evicting,), (Evicting, OldGenerate), (Evicting, Unhooked)):
+        model.__class__ = type("Own", kinds, {})
+        with PrefixCache(model, dram="64MiB") as cache:
+            assert answer(cache, model, ids, streamer=mock.Mock()) == 0
 
 
 def an_early_end_is_stored():
