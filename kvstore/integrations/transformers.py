@@ -41,7 +41,8 @@ _SAMPLES: Final = 256  # The fingerprint samples about this many values of each 
 _VOLATILE: Final = ("transformers_version", "_name_or_path", "use_cache", "architectures")
 # KV tensors count as equal if they differ by at most 5%, which allows for rounding on the GPU.
 _KV_TOLERANCE: Final = 0.05
-_RECOMPUTED_TOKENS: Final = 16
+# Among this many tokens, one wrong token still changes the KV by more than the tolerance.
+_RECOMPUTED_TOKENS: Final = 32
 _MODELS_WITH_POSITION_STATE: Final = ("glm_image",)
 # These models fail if a step adds several tokens to a cache that is not empty.
 _MODELS_WITH_ONE_TOKEN_STEPS: Final = ("prophetnet",)
@@ -185,7 +186,7 @@ class PrefixCache:
             self._give_up("rejects the KV cache")
             return self._generate_uncached(input_ids, arguments)
         sequence = getattr(output, "sequences", output)[0].tolist()
-        holds = functools.partial(_holds_end_of, unwrapped(self._model), past, arguments)
+        holds = functools.partial(_holds, unwrapped(self._model), past, arguments)
         trusted = _leaves_output_alone(self._model)
         computed = steps.computed(sequence, trusted=trusted, holds=holds)
         if computed is None:
@@ -313,6 +314,15 @@ def _forward(model: Any, input_ids: Any, past: Any, **arguments: Any) -> Any:
     with torch.no_grad():
         model(input_ids, use_cache=True, **arguments, **{_cache_name(model.forward): past})
     return past
+
+
+def _holds(
+    model: Any, past: Any, arguments: dict[str, Any], prompt: list[int], response: list[int]
+) -> bool:
+    """Returns whether `past` has the KV of the end of `prompt` and of the whole `response`."""
+    tokens = prompt + response
+    ends = range(len(tokens), max(len(prompt) - _RECOMPUTED_TOKENS, 0), -_RECOMPUTED_TOKENS)
+    return all(_holds_end_of(model, past, arguments, tokens[:end]) for end in ends)
 
 
 def _holds_end_of(model: Any, past: Any, arguments: dict[str, Any], tokens: list[int]) -> bool:

@@ -49,19 +49,18 @@ class Steps:
             yield
 
     def computed(
-        self, output: list[int], *, trusted: bool, holds: Callable[[list[int]], bool]
+        self, output: list[int], *, trusted: bool, holds: Callable[[list[int], list[int]], bool]
     ) -> list[int] | None:
         """Returns the prompt and as much of the response as is known to have KV in the cache.
 
         Returns None if the model did not continue from the cached tokens. A `trusted` output is
-        known to be unedited. `holds` tells, at the cost of a short step, whether the cache has
-        the end of a sequence in its place.
+        known to be unedited. `holds` tells by recomputation whether the cache has the KV of the
+        given prompt's end and of the given response.
         """
         prompt, cached, length = self._prompt, self._cached, int(self._past.get_seq_length())
         if length < len(prompt) or any(each.shape[2] != length for each in tensors_of(self._past)):
             return None
-        recorded = self._recorded()
-        fed = prompt[:cached] + recorded
+        fed = self._tokens()
         usual_sizes = [len(prompt) - cached] + [1] * (length - len(prompt))
         if [len(step) for step in self._steps] != usual_sizes or not self.confirm(output):
             # The steps do not vouch for the cache, so the output must. `generate` computes no KV
@@ -73,10 +72,10 @@ class Steps:
             # An edited output can have the cache's length by chance.
             kept = output[:length]
             explained = fed[:length] == kept and self._lost_only_its_end(length)
-            if not (trusted or explained or (holds(prompt) and holds(kept))):
+            if not (trusted or explained or holds(prompt, kept[len(prompt) :])):
                 return None
             if len(fed) < length:  # Some steps were not recorded.
-                fed = kept if trusted else prompt + recorded
+                fed = kept
         if fed[: len(prompt)] != prompt:
             return None
         pairs = zip(fed[:length], output, strict=False)
@@ -88,12 +87,13 @@ class Steps:
 
         The output may omit the prompt, end early or go on.
         """
-        fed = self._prompt[: self._cached] + self._recorded()
         first = 0 if _agree(self._prompt, output) else len(self._prompt)
-        return bool(self._steps) and _agree(fed[first:], output)
+        return bool(self._steps) and _agree(self._tokens()[first:], output)
 
-    def _recorded(self) -> list[int]:
-        return list(torch.cat(self._steps).tolist()) if self._steps else []
+    def _tokens(self) -> list[int]:
+        """Returns the cached tokens, followed by those of the recorded steps."""
+        recorded: list[int] = torch.cat(self._steps).tolist() if self._steps else []
+        return self._prompt[: self._cached] + recorded
 
     def _lost_only_its_end(self, length: int) -> bool:
         """Returns whether the cache has the first `length` fed tokens, as after a surplus step."""

@@ -26,10 +26,11 @@ def test_hits_give_the_same_logits(tmp_path, name):
         "nothing_deprecated_is_used",
         "a_stream_that_may_be_wrong_raises",
         "an_early_end_is_stored",
-        "a_response_that_no_hook_saw_is_stored_only_by_the_stock_generate",
+        "a_response_that_no_hook_saw_is_stored",
         "a_sound_model_that_no_hook_sees_keeps_its_hits",
         "a_surplus_step_costs_no_recomputation",
         "a_second_stage_that_skips_tokens_is_noticed",
+        "a_second_stage_that_revises_the_first_is_noticed",
         "a_wrapped_generate_stores_its_response",
         "built_in_models_with_unusual_caches_answer_rightly",
         pytest.param("a_compiled_model_gets_hits", marks=pytest.mark.long),
@@ -55,8 +56,9 @@ def test_an_edit_that_offsets_a_fault_hides_nothing(tmp_path, node):
     check(tmp_path, "an_edit_that_offsets_a_fault_hides_nothing", address=node.address)
 
 
-def test_an_edited_output_costs_no_hit_and_hides_no_fault(tmp_path, node):
-    check(tmp_path, "an_edited_output_costs_no_hit_and_hides_no_fault", address=node.address)
+def test_a_cut_or_extended_output_costs_no_hit_and_no_edit_hides_a_fault(tmp_path, node):
+    function = "a_cut_or_extended_output_costs_no_hit_and_no_edit_hides_a_fault"
+    check(tmp_path, function, address=node.address)
 
 
 @pytest.mark.parametrize("name", ["qwen2_5_vl", "qwen3_vl"])

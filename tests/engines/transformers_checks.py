@@ -242,7 +242,7 @@ EDITS = {
 }
 
 
-def an_edited_output_costs_no_hit_and_hides_no_fault(address):
+def a_cut_or_extended_output_costs_no_hit_and_no_edit_hides_a_fault(address):
     stock, model, ids = make("llama"), make("llama"), prompt(100)
     how = GREEDY | {"max_new_tokens": 20, "min_new_tokens": 20}
     kinds = (LlamaForCausalLM, LastTokenOnly, WholePrompt, Evicting)
@@ -261,7 +261,9 @@ def an_edited_output_costs_no_hit_and_hides_no_fault(address):
             answer(other, stock, torch.cat([ids[:, :96], prompt(20, 1)], 1), salt=salt)
             output = cache.generate(ids, salt=salt, **how)
             assert torch.equal(output, model.generate(ids, **how)), salt
-            assert cache.last.cached_tokens == (96 if kind is LlamaForCausalLM else 0), salt
+            # A replaced token looks like a second run on revised tokens, which would be wrong.
+            sound = kind is LlamaForCausalLM and name != "replaces a token"
+            assert cache.last.cached_tokens == (96 if sound else 0), salt
             # A next turn that starts with the edited output finds no wrong KV.
             answer(other, stock, output, salt=salt)
 
@@ -316,7 +318,7 @@ def an_edit_that_offsets_a_fault_hides_nothing(address):
             answer(other, stock, torch.cat([ids[:, :96], prompt(20, 1)], 1), salt=salt)
             output = cache.generate(ids, salt=salt, **how)
             assert torch.equal(output, model.generate(ids, **how)), salt
-            assert cache.last.cached_tokens == (96 if kind is LlamaForCausalLM else 0), salt
+            assert cache.last.cached_tokens == 0, salt
             answer(other, stock, output.abs(), salt=salt)
 
 
@@ -338,7 +340,23 @@ def a_second_stage_that_skips_tokens_is_noticed():
             assert cache.last.cached_tokens == (96 if kind is LlamaForCausalLM else 0), first
 
 
-def a_response_that_no_hook_saw_is_stored_only_by_the_stock_generate():
+def a_second_stage_that_revises_the_first_is_noticed():
+    model, ids = make("llama"), prompt(100)
+    how = {"max_new_tokens": 70, "min_new_tokens": 70, "do_sample": False}
+    for kind, at in itertools.product((LlamaForCausalLM, Unhooked), (100, 140)):
+
+        class Revising(kind):
+            def generate(self, input_ids, at=at, **named):
+                draft = super().generate(input_ids, **named).index_fill(1, torch.tensor([at]), 9)
+                return super().generate(draft, attention_mask=torch.ones_like(draft), **named)
+
+        model.__class__ = Revising
+        with PrefixCache(model, dram="64MiB") as cache:
+            assert torch.equal(cache.generate(ids, **how), model.generate(ids, **how)), (kind, at)
+            assert cache.last == Reuse(100)
+
+
+def a_response_that_no_hook_saw_is_stored():
     class Own(Unhooked, OldGenerate):
         pass
 
@@ -346,11 +364,11 @@ def a_response_that_no_hook_saw_is_stored_only_by_the_stock_generate():
         pass
 
     model = make("llama")
-    for kind, stored in ((Unhooked, 112), (Own, 96), (OwnPrefill, 112)):
+    for kind in (Unhooked, Own, OwnPrefill):
         model.__class__ = kind
         with PrefixCache(model, dram="64MiB") as cache:
             answer(cache, model, prompt(110))
-            assert cache.last.stored_tokens == stored
+            assert cache.last.stored_tokens == 112
 
 
 def a_sound_model_that_no_hook_sees_keeps_its_hits():
