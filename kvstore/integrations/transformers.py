@@ -11,18 +11,16 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import inspect
 import itertools
 import json
 import logging
-import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 import numpy as np
 import torch
-from transformers import DynamicCache, GenerationMixin, cache_utils
+from transformers import DynamicCache, cache_utils
 
 import kvstore
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
@@ -33,16 +31,13 @@ from kvstore.integrations.connection import (
     token_of_environment,
 )
 from kvstore.integrations.remote_code import code_digest, remote_classes
-from kvstore.integrations.transformers_steps import Steps, tensors_of, unwrapped
+from kvstore.integrations.transformers_kv import CACHE_NAME, cache_name, differ, tensors_of
+from kvstore.integrations.transformers_steps import Steps
 from kvstore.integrations.weights import model_name, private_name
 
 _log = logging.getLogger("kvstore.transformers")
 _SAMPLES: Final = 256  # The fingerprint samples about this many values of each weight tensor.
 _VOLATILE: Final = ("transformers_version", "_name_or_path", "use_cache", "architectures")
-# KV tensors count as equal if they differ by at most 5%, which allows for rounding on the GPU.
-_KV_TOLERANCE: Final = 0.05
-# Among this many tokens, one wrong token still changes the KV by more than the tolerance.
-_RECOMPUTED_TOKENS: Final = 32
 _MODELS_WITH_POSITION_STATE: Final = ("glm_image",)
 # These models fail if a step adds several tokens to a cache that is not empty.
 _MODELS_WITH_ONE_TOKEN_STEPS: Final = ("prophetnet",)
@@ -59,9 +54,6 @@ _KV_LAYERS: Final = {
 # These inputs are accepted only if they are all zeros, as they are for plain text.
 _TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")
 _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
-# Newer releases of transformers call the KV cache argument `cache`, and deprecate the other names.
-_MODEL_INPUTS: Final = inspect.signature(GenerationMixin.prepare_inputs_for_generation).parameters
-_CACHE_NAME: Final = "cache" if "cache" in _MODEL_INPUTS else "past_key_values"
 _CACHE_NAMES: Final = ("cache", "past_key_values", "cache_params")
 # PrefixCache refuses these `generate` arguments, which change the KV handling or the prompt.
 _REFUSED_ARGUMENTS: Final = (
@@ -174,26 +166,25 @@ class PrefixCache:
         past, answered = self._load(self.store.keys(prompt[:-1], salt=salt))
         if _starts_over(self._model.config, past.get_seq_length(), len(prompt)):
             past = DynamicCache()
-        cached, steps = past.get_seq_length(), Steps(prompt, past)
-        name = _cache_name(self._model.generate)
+        types = [name for name in _TOKEN_TYPES if arguments.get(name) is not None]
+        cached, steps = past.get_seq_length(), Steps(self._model, prompt, past, types)
+        name = cache_name(self._model.generate)
         try:
-            with steps.watching(self._model):
+            with steps.watching():
                 output = self._model.generate(input_ids, **arguments, **{name: past})
         except ValueError as error:
             # transformers rejects a name that none of the model's own methods declares.
-            if f"not used by the model: {[_CACHE_NAME]}" not in str(error):
+            if f"not used by the model: {[CACHE_NAME]}" not in str(error):
                 raise
             self._give_up("rejects the KV cache")
             return self._generate_uncached(input_ids, arguments)
         sequence = getattr(output, "sequences", output)[0].tolist()
-        holds = functools.partial(_holds, unwrapped(self._model), past, arguments)
-        trusted = _leaves_output_alone(self._model)
-        computed = steps.computed(sequence, trusted=trusted, holds=holds)
+        computed = steps.computed(sequence)
         if computed is None:
             self._give_up("does not continue from the KV cache")
             streamed = arguments.get("streamer") is not None
             # Even without a hit, a `generate` that runs twice finds its first run's KV in `past`.
-            reused = past.get_seq_length() and not (trusted or steps.confirm(sequence))
+            reused = past.get_seq_length() and not (steps.is_stock or steps.confirm(sequence))
             if streamed and (cached or reused):
                 raise InvalidArgument(
                     "the model did not continue from the KV cache, so the streamed tokens may "
@@ -290,78 +281,11 @@ def _starts_over(config: Any, cached: int, prompt_tokens: int) -> bool:
     return config.model_type in _MODELS_THAT_START_OVER and cached <= limit < prompt_tokens
 
 
-def _is_stock_generate(method: Any) -> bool:
-    return getattr(method, "__func__", None) is GenerationMixin.generate
-
-
-def _leaves_output_alone(model: Any) -> bool:
-    """Returns whether both `generate` and its decoding loop are those of transformers."""
-    loops = {getattr(kind, "_sample", None) for kind in (type(unwrapped(model)), GenerationMixin)}
-    return _is_stock_generate(model.generate) and len(loops) == 1
-
-
-def _cache_name(method: Any) -> str:
-    """Returns the name under which a model's `forward` or `generate` takes the KV cache.
-
-    A model's own code may know only the old name, which transformers still accepts.
-    """
-    knows_it = _is_stock_generate(method) or _CACHE_NAME in inspect.signature(method).parameters
-    return _CACHE_NAME if knows_it else "past_key_values"
-
-
 def _forward(model: Any, input_ids: Any, past: Any, **arguments: Any) -> Any:
     """Adds the KV of `input_ids` to `past`, and returns `past`."""
     with torch.no_grad():
-        model(input_ids, use_cache=True, **arguments, **{_cache_name(model.forward): past})
+        model(input_ids, use_cache=True, **arguments, **{cache_name(model.forward): past})
     return past
-
-
-def _holds(
-    model: Any, past: Any, arguments: dict[str, Any], prompt: list[int], response: list[int]
-) -> bool:
-    """Returns whether `past` has the KV of the end of `prompt` and of the whole `response`."""
-    tokens = prompt + response
-    ends = range(len(tokens), max(len(prompt) - _RECOMPUTED_TOKENS, 0), -_RECOMPUTED_TOKENS)
-    return all(_holds_end_of(model, past, arguments, tokens[:end]) for end in ends)
-
-
-def _holds_end_of(model: Any, past: Any, arguments: dict[str, Any], tokens: list[int]) -> bool:
-    """Returns whether `past` has the KV of the last few `tokens` at their positions.
-
-    It compares only the first layer, whose KV does not depend on the earlier tokens.
-    """
-    first = max(len(tokens) - _RECOMPUTED_TOKENS, 0)
-    try:
-        vocabulary = model.get_input_embeddings().num_embeddings
-    except (AttributeError, NotImplementedError):  # A model's own code may hide its embedding.
-        vocabulary = getattr(model.config, "vocab_size", math.inf)
-    if not all(0 <= token < vocabulary for token in tokens[first:]):
-        return False
-    ids = torch.tensor([tokens[first:]], device=model.device)
-    types = {name: 0 * ids for name in _TOKEN_TYPES if arguments.get(name) is not None}
-    found = [each[:, :, first : len(tokens)] for each in tensors_of(past)[:2]]
-
-    def finds(again: Any, **named: Any) -> bool:
-        named |= {"use_cache": True, _cache_name(model.forward): again, **types}
-        with torch.no_grad():  # Calling `forward` spares `model.compile()` another compilation.
-            model.forward(ids, **named)
-        return not _differ([each[:, :, -ids.shape[1] :] for each in tensors_of(again)[:2]], found)
-
-    takes_positions = "position_ids" in inspect.signature(model.forward).parameters
-    positions = torch.arange(first, len(tokens), device=model.device)[None]
-    if takes_positions and finds(DynamicCache(), position_ids=positions):
-        return True
-    # Some models count positions from the cache's length. They need a copy of the earlier KV.
-    earlier = DynamicCache()
-    for number, layer in enumerate(past.layers if first else ()):
-        earlier.update(layer.keys[:, :, :first], layer.values[:, :, :first], number)
-    return finds(earlier)
-
-
-def _differ(ones: list[Any], others: list[Any]) -> bool:
-    """Returns whether two lists of KV tensors differ by more than rounding."""
-    pairs = ((one.float(), other.float()) for one, other in zip(ones, others, strict=True))
-    return any((one - other).norm() > _KV_TOLERANCE * one.norm() for one, other in pairs)
 
 
 def _probe(model: Any) -> list[Any]:
@@ -434,7 +358,7 @@ def _keeps_state(model: Any) -> bool:
     try:
         for module in training:  # Disable dropout, so that the two runs can be compared.
             module.training = False
-        return _differ(continued(interrupted=False), continued(interrupted=True))
+        return differ(continued(interrupted=False), continued(interrupted=True))
     finally:
         for module in training:
             module.training = True

@@ -7,22 +7,15 @@ skip or recompute tokens.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 from transformers import GenerationMixin
 
-
-def tensors_of(past: Any) -> list[Any]:
-    """Returns each layer's K and V tensors, with the axes (sequence, head, token, element)."""
-    return [tensor for layer in past.layers for tensor in (layer.keys, layer.values)]
-
-
-def unwrapped(model: Any) -> Any:
-    """Returns `model`, or the transformers model inside it if it is a wrapper."""
-    return next((each for each in model.modules() if isinstance(each, GenerationMixin)), model)
+from kvstore.integrations.method_hooks import hooked
+from kvstore.integrations.transformers_kv import holds, is_stock_generate, tensors_of
 
 
 def _agree(one: list[int], other: list[int]) -> bool:
@@ -30,32 +23,51 @@ def _agree(one: list[int], other: list[int]) -> bool:
     return one[: len(other)] == other[: len(one)]
 
 
-class Steps:
-    """Records the tokens of each step that continues `prompt` from the KV in `past`."""
+def _length(inputs: Any) -> int:
+    """Returns the number of tokens in a batch of token ids or embeddings, and otherwise 0."""
+    return int(inputs.shape[1]) if isinstance(inputs, torch.Tensor) and inputs.ndim > 1 else 0
 
-    def __init__(self, prompt: list[int], past: Any) -> None:
+
+class Steps:
+    """Records the tokens of each step with which `model` continues `prompt` from the KV in `past`.
+
+    `types` names the token types that the model gets. `is_stock` tells whether both `generate` and
+    its decoding loop are those of transformers, which run once and leave the output alone.
+    """
+
+    def __init__(self, model: Any, prompt: list[int], past: Any, types: list[str]) -> None:
+        # `model` may be a wrapper, and may contain a language model with a `generate` of its own.
+        self._models = [m for m in model.modules() if isinstance(m, GenerationMixin)] or [model]
+        kinds = (type(self._models[0]), GenerationMixin)
+        loops = {getattr(kind, "_sample", None) for kind in kinds}
+        self.is_stock = is_stock_generate(model.generate) and len(loops) == 1
         self._prompt = prompt
         self._past = past
+        self._types = types
         self._cached = int(past.get_seq_length())
         self._steps: list[Any] = []
         self._fed = self._cached
-        # For each count of fed tokens, this has the first layer's K of the cache's last token then.
+        # After `n` tokens were fed, the first layer's last K was `self._ends[n]`.
         self._ends: dict[int, Any] = {}
+        # The latest step was meant to continue this sequence, of which `forward` sees only the end.
+        self._sequence = prompt
+        self._revised = False
 
     @contextmanager
-    def watching(self, model: Any) -> Iterator[None]:
-        """Records the calls of `model`."""
-        with unwrapped(model).register_forward_pre_hook(self._record, with_kwargs=True):
+    def watching(self) -> Iterator[None]:
+        """Records the calls of the model."""
+        with ExitStack() as hooks:
+            step = self._models[0].register_forward_pre_hook(self._record, with_kwargs=True)
+            hooks.enter_context(step)
+            for model in () if self.is_stock else self._models:
+                if hasattr(model, name := "prepare_inputs_for_generation"):
+                    hooks.enter_context(hooked(model, name, self._record_sequence))
             yield
 
-    def computed(
-        self, output: list[int], *, trusted: bool, holds: Callable[[list[int], list[int]], bool]
-    ) -> list[int] | None:
+    def computed(self, output: list[int]) -> list[int] | None:
         """Returns the prompt and as much of the response as is known to have KV in the cache.
 
-        Returns None if the model did not continue from the cached tokens. A `trusted` output is
-        known to be unedited. `holds` tells by recomputation whether the cache has the KV of the
-        given prompt's end and of the given response.
+        Returns None if the model did not continue from the cached tokens.
         """
         prompt, cached, length = self._prompt, self._cached, int(self._past.get_seq_length())
         if length < len(prompt) or any(each.shape[2] != length for each in tensors_of(self._past)):
@@ -71,8 +83,10 @@ class Steps:
                 return None
             # An edited output can have the cache's length by chance.
             kept = output[:length]
-            explained = fed[:length] == kept and self._lost_only_its_end(length)
-            if not (trusted or explained or holds(prompt, kept[len(prompt) :])):
+            explained = self.is_stock or (fed[:length] == kept and self._lost_only_its_end(length))
+            if not self._was_meant(kept) or not (
+                explained or holds(self._models[0], self._past, kept, len(prompt), self._types)
+            ):
                 return None
             if len(fed) < length:  # Some steps were not recorded.
                 fed = kept
@@ -83,12 +97,17 @@ class Steps:
         return max(prompt, common, key=len)
 
     def confirm(self, output: list[int]) -> bool:
-        """Returns whether steps were recorded, and `output` has their tokens.
+        """Returns whether the recorded steps form one sequence, and `output` has their tokens.
 
         The output may omit the prompt, end early or go on.
         """
-        first = 0 if _agree(self._prompt, output) else len(self._prompt)
-        return bool(self._steps) and _agree(self._tokens()[first:], output)
+        fed = self._tokens()
+        first = 0 if _agree(fed[: len(self._prompt)], output) else len(self._prompt)
+        return bool(self._steps) and _agree(fed[first:], output) and self._was_meant(fed)
+
+    def _was_meant(self, tokens: list[int]) -> bool:
+        """Returns whether every step was meant to continue `tokens`, and not a revision of them."""
+        return not self._revised and _agree(self._sequence, tokens)
 
     def _tokens(self) -> list[int]:
         """Returns the cached tokens, followed by those of the recorded steps."""
@@ -103,15 +122,33 @@ class Steps:
     def _last_key(self) -> Any:
         return self._past.layers[0].keys[:, :, -1]
 
+    def _is_ours(self, given: tuple[Any, ...], named: dict[str, Any]) -> bool:
+        # Inside compiled code, a growing record would cause a recompilation at each step.
+        arguments = (*given, *named.values())
+        return not torch.compiler.is_compiling() and any(each is self._past for each in arguments)
+
     def _record(self, _: Any, given: tuple[Any, ...], named: dict[str, Any] | None = None) -> None:
         # torch omits `named` if another thread calls the model while the hook is added or removed.
-        # Inside compiled code, a growing list would cause a recompilation at each step.
-        if named is None or torch.compiler.is_compiling():
+        if named is None or not self._is_ours(given, named):
             return
         tokens = given[0] if given else named.get("input_ids")
-        ours = any(each is self._past for each in (*given, *named.values()))
-        if ours and isinstance(tokens, torch.Tensor):
-            if self._past.get_seq_length():
+        if isinstance(tokens, torch.Tensor):
+            if not self.is_stock and self._past.get_seq_length():
                 self._ends[self._fed] = self._last_key().clone()
             self._steps.append(tokens.flatten().clone())
             self._fed += tokens.numel()
+
+    def _record_sequence(self, given: tuple[Any, ...], named: dict[str, Any], step: Any) -> None:
+        """Notes which tokens a step leaves out because it expects their KV in the cache."""
+        if not (self._is_ours(given, named) and isinstance(step, Mapping)):
+            return
+        held = self._past.get_seq_length()
+        if named.get("is_first_iteration") and named.get("inputs_embeds") is not None:
+            # A further run that starts from embeddings does not show which tokens it expects.
+            self._revised |= held > self._cached
+        sequence: Any = given[0] if given else named.get("input_ids")
+        new = _length(step.get("inputs_embeds")) or _length(step.get("input_ids"))
+        # A caller that knows about the cache may pass only the new tokens.
+        if new and _length(sequence) == held + new:
+            earlier, self._sequence = self._sequence[:held], sequence[0].tolist()
+            self._revised |= not _agree(earlier, self._sequence)

@@ -34,6 +34,9 @@ def test_hits_give_the_same_logits(tmp_path, name):
         "a_wrapped_generate_stores_its_response",
         "built_in_models_with_unusual_caches_answer_rightly",
         pytest.param("a_compiled_model_gets_hits", marks=pytest.mark.long),
+        pytest.param("a_recomputation_compiles_nothing", marks=pytest.mark.long),
+        "a_torch_that_may_compile_recomputes_nothing",
+        "threads_that_share_a_model_each_notice_a_revision",
         "other_weights_and_salts_miss",
         "token_types_of_plain_text_are_taken_and_are_in_the_keys",
         "a_model_that_remembers_its_last_call_is_refused",
@@ -48,16 +51,18 @@ def test_a_checkpoints_own_code_is_in_the_keys(tmp_path, node):
     check(tmp_path, "own_code_is_in_the_keys", address=node.address, root=str(tmp_path))
 
 
-def test_own_methods_get_hits_only_if_they_use_the_cache(tmp_path, node):
-    check(tmp_path, "own_methods_get_hits_only_if_they_use_the_cache", address=node.address)
-
-
-def test_an_edit_that_offsets_a_fault_hides_nothing(tmp_path, node):
-    check(tmp_path, "an_edit_that_offsets_a_fault_hides_nothing", address=node.address)
-
-
-def test_a_cut_or_extended_output_costs_no_hit_and_no_edit_hides_a_fault(tmp_path, node):
-    function = "a_cut_or_extended_output_costs_no_hit_and_no_edit_hides_a_fault"
+@pytest.mark.sample(one_in=1)
+@pytest.mark.parametrize(
+    "function",
+    [
+        "own_methods_get_hits_only_if_they_use_the_cache",
+        "an_edit_that_offsets_a_fault_hides_nothing",
+        "a_cut_or_extended_output_costs_no_hit_and_no_edit_hides_a_fault",
+        "a_revision_that_the_output_hides_is_noticed",
+        "a_generate_that_knows_about_the_cache_keeps_its_hits",
+    ],
+)
+def test_beside_a_stock_model(tmp_path, node, function):
     check(tmp_path, function, address=node.address)
 
 

@@ -7,8 +7,10 @@ import logging
 import os
 import shutil
 import signal
+import threading
 import time
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
@@ -242,9 +244,25 @@ EDITS = {
 }
 
 
-def a_cut_or_extended_output_costs_no_hit_and_no_edit_hides_a_fault(address):
+def hit_of_own_generate(address, kind, count, salt):
+    """Asserts that `kind` answers rightly after a stock model has saved 96 of its 100 tokens, and
+    that a next turn finds no wrong KV. Returns the cached token count.
+    """
     stock, model, ids = make("llama"), make("llama"), prompt(100)
-    how = GREEDY | {"max_new_tokens": 20, "min_new_tokens": 20}
+    model.__class__, salt = kind, salt.encode()
+    how = GREEDY | {"max_new_tokens": count, "min_new_tokens": count}
+    with (
+        PrefixCache(stock, address, wait=True) as other,
+        PrefixCache(model, address, wait=True) as cache,
+    ):
+        answer(other, stock, torch.cat([ids[:, :96], prompt(20, 1)], 1), salt=salt)
+        output = cache.generate(ids, salt=salt, **how)
+        assert torch.equal(output, model.generate(ids, **how)), salt
+        answer(other, stock, output.abs(), salt=salt)
+        return cache.last.cached_tokens
+
+
+def a_cut_or_extended_output_costs_no_hit_and_no_edit_hides_a_fault(address):
     kinds = (LlamaForCausalLM, LastTokenOnly, WholePrompt, Evicting)
     for kind, (name, edit) in itertools.product(kinds, EDITS.items()):
 
@@ -252,20 +270,11 @@ def a_cut_or_extended_output_costs_no_hit_and_no_edit_hides_a_fault(address):
             def generate(self, *given, edit=edit, **named):
                 return edit(super().generate(*given, **named))
 
-        model.__class__, salt = Editing, f"{kind} {name}".encode()
-        with (
-            PrefixCache(stock, address, wait=True) as other,
-            PrefixCache(model, address, wait=True) as cache,
-        ):
-            # After this hit, LastTokenOnly skips three tokens, which is as many as one edit cuts.
-            answer(other, stock, torch.cat([ids[:, :96], prompt(20, 1)], 1), salt=salt)
-            output = cache.generate(ids, salt=salt, **how)
-            assert torch.equal(output, model.generate(ids, **how)), salt
-            # A replaced token looks like a second run on revised tokens, which would be wrong.
-            sound = kind is LlamaForCausalLM and name != "replaces a token"
-            assert cache.last.cached_tokens == (96 if sound else 0), salt
-            # A next turn that starts with the edited output finds no wrong KV.
-            answer(other, stock, output, salt=salt)
+        # After the hit, LastTokenOnly skips three tokens, which is as many as one edit cuts.
+        hit = hit_of_own_generate(address, Editing, 20, case := f"{kind} {name}")
+        # A replaced token looks like a second run on revised tokens, which would be wrong.
+        sound = kind is LlamaForCausalLM and name != "replaces a token"
+        assert hit == (96 if sound else 0), case
 
 
 class UnhookedPrefill(LlamaForCausalLM):
@@ -285,7 +294,6 @@ class CountingPositions(LastTokenOnly):
 
 def an_edit_that_offsets_a_fault_hides_nothing(address):
     """Each edit changes the output's length by just as much as the fault changes the cache's."""
-    stock, model, ids = make("llama"), make("llama"), prompt(100)
     faults = [
         (Evicting, 4, lambda output: output[:, :-3]),
         (LastTokenOnly, 20, lambda output: output[:, :-3]),
@@ -309,17 +317,85 @@ def an_edit_that_offsets_a_fault_hides_nothing(address):
             return edit(inner(self, *given, **named))
 
         setattr(Editing, method, edited)
-        model.__class__, salt = Editing, f"{number} {kind} {hook} {method}".encode()
-        how = GREEDY | {"max_new_tokens": count, "min_new_tokens": count}
-        with (
-            PrefixCache(stock, address, wait=True) as other,
-            PrefixCache(model, address, wait=True) as cache,
-        ):
-            answer(other, stock, torch.cat([ids[:, :96], prompt(20, 1)], 1), salt=salt)
-            output = cache.generate(ids, salt=salt, **how)
-            assert torch.equal(output, model.generate(ids, **how)), salt
-            assert cache.last.cached_tokens == 0, salt
-            answer(other, stock, output.abs(), salt=salt)
+        case = f"{number} {kind} {hook} {method}"
+        assert hit_of_own_generate(address, Editing, count, case) == 0, case
+
+
+def staged(kind, revisions, embeds=()):
+    """Returns a model class whose `generate` runs once for each of the `revisions`.
+
+    Each run continues the one before, with the token at the given position replaced, if there is
+    one. The runs in `embeds` start from embeddings. The output shows no revision.
+    """
+
+    class Staged(kind):
+        def generate(self, input_ids, **named):
+            for run, at in enumerate(revisions):
+                ids = input_ids if at is None else input_ids.index_fill(1, torch.tensor([at]), 9)
+                named["attention_mask"] = torch.ones_like(ids)
+                if run in embeds:
+                    new = super().generate(inputs_embeds=self.model.embed_tokens(ids), **named)
+                else:
+                    new = super().generate(ids, **named)[:, ids.shape[1] :]
+                input_ids = torch.cat([input_ids, new], 1)
+            return input_ids
+
+    return Staged
+
+
+def a_revision_that_the_output_hides_is_noticed(address):
+    revised = [((None, at), ()) for at in (5, 90, 98, 102)]
+    revised += [((5,), ()), ((None, 102, None), ()), ((None, 102), (0,)), ((None, 90), (1,))]
+    sound = [((None, None, None), ()), ((None, None), (0,))]
+    for kind, stages in itertools.product((LlamaForCausalLM, Unhooked), revised + sound):
+        hit = hit_of_own_generate(address, staged(kind, *stages), 6, case := f"{kind} {stages}")
+        assert hit == (96 if stages in sound else 0), case
+
+
+def a_generate_that_knows_about_the_cache_keeps_its_hits(address):
+    class NewTokensOnly(LlamaForCausalLM):
+        def generate(self, input_ids, past_key_values=None, **named):
+            held = past_key_values.get_seq_length() if past_key_values else 0
+            named |= {"attention_mask": torch.ones_like(input_ids)}
+            rest = super().generate(input_ids[:, held:], past_key_values=past_key_values, **named)
+            return torch.cat([input_ids[:, :held], rest], 1)
+
+    class RollingBack(LlamaForCausalLM):
+        def generate(self, input_ids, past_key_values=None, **named):
+            named["past_key_values"] = past = past_key_values or DynamicCache()
+            draft = super().generate(input_ids, **named)
+            past.crop(-8)
+            return super().generate(torch.cat([draft[:, :-9], prompt(2, 1)], 1), **named)
+
+    for kind in (NewTokensOnly, RollingBack):
+        assert hit_of_own_generate(address, kind, 110, str(kind)) == 96, kind
+
+
+def threads_that_share_a_model_each_notice_a_revision():
+    model = make("llama", num_hidden_layers=1)
+    model.__class__ = staged(LlamaForCausalLM, (None, 90))
+    how = {"max_new_tokens": 3, "min_new_tokens": 3, "do_sample": False}
+    caches = [PrefixCache(model, dram="64MiB") for _ in range(2)]
+    one_runs, both_run, one_ended = (threading.Event() for _ in range(3))
+
+    def generate(cache, reached, awaited):
+        def pause(_, scores):
+            reached.set()
+            assert awaited.wait(60)
+            return scores
+
+        return cache.generate(prompt(100), logits_processor=[pause], **how)
+
+    # The first call ends while the second is still in its first run.
+    with ThreadPoolExecutor(2) as pool, caches[0], caches[1]:
+        first = pool.submit(generate, caches[0], one_runs, both_run)
+        assert one_runs.wait(60)
+        second = pool.submit(generate, caches[1], both_run, one_ended)
+        first.result()
+        one_ended.set()
+        assert torch.equal(second.result(), model.generate(prompt(100), **how))
+    assert [cache.last for cache in caches] == [Reuse(100)] * 2
+    assert "prepare_inputs_for_generation" not in vars(model)
 
 
 def a_second_stage_that_skips_tokens_is_noticed():
@@ -398,10 +474,12 @@ def a_surplus_step_costs_no_recomputation():
 def a_wrapped_generate_stores_its_response():
     model, ids = make("llama"), prompt(100)
     model.generate = torch.inference_mode()(model.generate)
+    model.prepare_inputs_for_generation = patch = model.prepare_inputs_for_generation
     with PrefixCache(model, dram="64MiB") as cache:
         output = cache.generate(ids, max_new_tokens=40, min_new_tokens=40, do_sample=False)
         assert answer(cache, model, torch.cat([output, prompt(20, 1)], 1)) == 128
     assert not model._forward_pre_hooks
+    assert model.prepare_inputs_for_generation is patch
 
 
 @mock.patch.dict(os.environ, TORCHDYNAMO_DISABLE="0")
@@ -427,6 +505,36 @@ def a_compiled_model_gets_hits():
                     hits.append(cache.last.cached_tokens)
             assert hits == [96, 96, 112, 32, 64, 48]
         assert graphs
+
+
+@mock.patch.dict(os.environ, TORCHDYNAMO_DISABLE="0")
+def a_recomputation_compiles_nothing():
+    def graphs_with(part, wrapped):
+        torch.compiler.reset()
+        model, graphs = make("llama", num_hidden_layers=1), []
+        model.__class__ = Unhooked
+        with PrefixCache(model, dram="64MiB") as cache:
+            compiled = model.get_submodule(part)
+            compiled.forward = torch.compile(
+                compiled.forward, backend=lambda graph, _: graphs.append(0) or graph, fullgraph=True
+            )
+            if wrapped:  # Only the output of a wrapped `generate` is checked by recomputation.
+                model.generate = torch.no_grad()(model.generate)
+            for length in (100, 100, 120, 10, 1, 40):
+                cache.generate(prompt(length), **GREEDY)
+            assert cache.last.cached_tokens == 32
+        return len(graphs)
+
+    for part in ("", "model.layers.0"):
+        assert graphs_with(part, wrapped=True) == graphs_with(part, wrapped=False) > 0, part
+
+
+def a_torch_that_may_compile_recomputes_nothing():
+    model = make("llama")
+    model.__class__ = type("Own", (Unhooked, OldGenerate), {})
+    with PrefixCache(model, dram="64MiB") as cache, mock.patch.dict(vars(torch.compiler)):
+        del torch.compiler.set_stance  # torch 2.5 lacks it.
+        assert [answer(cache, model, prompt(100)) for _ in range(2)] == [0, 0]
 
 
 def built_in_models_with_unusual_caches_answer_rightly():
@@ -460,10 +568,17 @@ def a_stream_that_may_be_wrong_raises():
             answer(cache, model, ids, streamer=mock.Mock())
         assert answer(cache, model, ids, streamer=mock.Mock()) == 0
     # Without a hit, only a second run that reuses the cache can go wrong.
-    model.__class__ = Retrying
-    with PrefixCache(model, dram="64MiB") as cache, refused("the streamed tokens may be wrong"):
-        answer(cache, model, ids, streamer=mock.Mock())
-    for kinds in ((Evicting,), (Evicting, OldGenerate), (Evicting, Unhooked)):
+    for kind, count in itertools.product((Retrying, staged(LlamaForCausalLM, (None, 90))), (1, 9)):
+        model.__class__ = kind
+        with PrefixCache(model, dram="64MiB") as cache, refused("the streamed tokens may be wrong"):
+            cache.generate(ids, max_new_tokens=count, streamer=mock.Mock())
+
+    class Prefixing(LlamaForCausalLM):
+        def generate(self, input_ids, **named):
+            ids = torch.cat([prompt(5, 1), input_ids], 1)
+            return super().generate(ids, **named | {"attention_mask": torch.ones_like(ids)})
+
+    for kinds in ((Evicting,), (Evicting, OldGenerate), (Evicting, Unhooked), (Prefixing,)):
         model.__class__ = type("Own", kinds, {})
         with PrefixCache(model, dram="64MiB") as cache:
             assert answer(cache, model, ids, streamer=mock.Mock()) == 0
