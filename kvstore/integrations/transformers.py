@@ -283,8 +283,13 @@ def _starts_over(config: Any, cached: int, prompt_tokens: int) -> bool:
 
 def _forward(model: Any, input_ids: Any, past: Any, **arguments: Any) -> Any:
     """Adds the KV of `input_ids` to `past`, and returns `past`."""
-    with torch.no_grad():
-        model(input_ids, use_cache=True, **arguments, **{cache_name(model.forward): past})
+    try:
+        with torch.no_grad():
+            model(input_ids, use_cache=True, **arguments, **{cache_name(model.forward): past})
+    except torch.OutOfMemoryError:
+        raise
+    except RuntimeError as error:
+        raise InvalidArgument(f"{type(model).__name__} fails on a DynamicCache: {error}") from error
     return past
 
 

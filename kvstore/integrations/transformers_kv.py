@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 import math
-import threading
+from collections.abc import Callable
+from types import MethodType
 from typing import Any, Final
 
 import torch
@@ -17,8 +18,6 @@ _RECOMPUTED_TOKENS: Final = 32
 # Newer releases of transformers call the KV cache argument `cache`, and deprecate the other names.
 _MODEL_INPUTS: Final = inspect.signature(GenerationMixin.prepare_inputs_for_generation).parameters
 CACHE_NAME: Final = "cache" if "cache" in _MODEL_INPUTS else "past_key_values"
-# The compiler has one stance for the whole process, so only one thread may change it at a time.
-_stance_lock = threading.Lock()
 
 
 def tensors_of(past: Any) -> list[Any]:
@@ -51,15 +50,34 @@ def holds(model: Any, past: Any, tokens: list[int], prompt_tokens: int, types: l
 
     `tokens` are the prompt and the response. `types` names the token types that the model got.
     """
-    # New graphs could exceed the compiler's limit and fail the call. torch 2.5 cannot avoid them.
-    if not hasattr(torch.compiler, "set_stance"):
+    if (forward := _eager_forward(model)) is None:
         return False
     ends = range(len(tokens), max(prompt_tokens - _RECOMPUTED_TOKENS, 0), -_RECOMPUTED_TOKENS)
-    with _stance_lock, torch.compiler.set_stance("eager_on_recompile"), torch.no_grad():
-        return all(_holds_end_of(model, past, tokens[:end], types) for end in ends)
+    with torch.no_grad():
+        return all(_holds_end_of(model, forward, past, tokens[:end], types) for end in ends)
 
 
-def _holds_end_of(model: Any, past: Any, tokens: list[int], types: list[str]) -> bool:
+def _eager_forward(model: Any) -> Callable[..., Any] | None:
+    """Returns a `forward` of the model that runs no compiled code, if there is one.
+
+    Compiled code would need further graphs, and with `fullgraph` torch raises beyond a few.
+    """
+
+    def is_compiled(function: Any) -> bool:
+        return hasattr(function, "get_compiler_config")
+
+    forward: Callable[..., Any] = model.forward
+    if is_compiled(forward):
+        forward = MethodType(type(model).forward, model)
+    parts = (part for part in model.modules() if part is not model)
+    names = ("forward", "_compiled_call_impl")
+    calls = (getattr(part, name, None) for part in parts for name in names)
+    return None if any(map(is_compiled, (forward, *calls))) else forward
+
+
+def _holds_end_of(
+    model: Any, forward: Callable[..., Any], past: Any, tokens: list[int], types: list[str]
+) -> bool:
     """Returns whether `past` has the KV of the last few `tokens` at their positions.
 
     It compares only the first layer, whose KV does not depend on the earlier tokens.
@@ -75,11 +93,11 @@ def _holds_end_of(model: Any, past: Any, tokens: list[int], types: list[str]) ->
     found = [each[:, :, first : len(tokens)] for each in tensors_of(past)[:2]]
 
     def finds(again: Any, **named: Any) -> bool:
-        named |= {cache_name(model.forward): again, **dict.fromkeys(types, 0 * ids)}
-        model.forward(ids, use_cache=True, **named)
+        named |= {cache_name(forward): again, **dict.fromkeys(types, 0 * ids)}
+        forward(ids, use_cache=True, **named)
         return not differ([each[:, :, -ids.shape[1] :] for each in tensors_of(again)[:2]], found)
 
-    takes_positions = "position_ids" in inspect.signature(model.forward).parameters
+    takes_positions = "position_ids" in inspect.signature(forward).parameters
     positions = torch.arange(first, len(tokens), device=model.device)[None]
     if takes_positions and finds(DynamicCache(), position_ids=positions):
         return True

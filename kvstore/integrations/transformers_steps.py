@@ -28,6 +28,28 @@ def _length(inputs: Any) -> int:
     return int(inputs.shape[1]) if isinstance(inputs, torch.Tensor) and inputs.ndim > 1 else 0
 
 
+def _is_implied(name: str, value: Any) -> bool:
+    """Returns whether an input of a run has no effect on the KV beyond that of the tokens."""
+    if name in ("input_ids", "cache_position", "next_sequence_length") or value is None:
+        return True
+    if not isinstance(value, torch.Tensor):
+        return isinstance(value, Mapping) and not value  # Text alone has no encoder outputs.
+    if name == "position_ids":
+        return bool((value == torch.arange(value.shape[-1], device=value.device)).all())
+    return bool(value.all() if name == "attention_mask" else not value.any())
+
+
+def _same(one: dict[str, Any], other: dict[str, Any]) -> bool:
+    """Returns whether two runs are known to have the same inputs, which excludes any tensor."""
+
+    def same(value: Any, again: Any) -> bool:
+        if isinstance(value, str | int | float):
+            return type(value) is type(again) and bool(value == again)
+        return value is again and not isinstance(value, torch.Tensor)
+
+    return one.keys() == other.keys() and all(same(one[name], other[name]) for name in one)
+
+
 class Steps:
     """Records the tokens of each step with which `model` continues `prompt` from the KV in `past`.
 
@@ -52,15 +74,16 @@ class Steps:
         # The latest step was meant to continue this sequence, of which `forward` sees only the end.
         self._sequence = prompt
         self._revised = False
+        # The first run of the stock `generate` got these inputs beside its tokens.
+        self._inputs: dict[str, Any] | None = None
 
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Records the calls of the model."""
-        with ExitStack() as hooks:
-            step = self._models[0].register_forward_pre_hook(self._record, with_kwargs=True)
-            hooks.enter_context(step)
+        step = self._models[0].register_forward_pre_hook(self._record, with_kwargs=True)
+        with step, ExitStack() as hooks:
             for model in () if self.is_stock else self._models:
-                if hasattr(model, name := "prepare_inputs_for_generation"):
+                if hasattr(type(model), name := "prepare_inputs_for_generation"):
                     hooks.enter_context(hooked(model, name, self._record_sequence))
             yield
 
@@ -133,8 +156,10 @@ class Steps:
             return
         tokens = given[0] if given else named.get("input_ids")
         if isinstance(tokens, torch.Tensor):
-            if not self.is_stock and self._past.get_seq_length():
+            if not self.is_stock and (held := self._past.get_seq_length()):
                 self._ends[self._fed] = self._last_key().clone()
+                if not _agree(self._sequence[held:], tokens.flatten().tolist()):
+                    self._sequence = self._sequence[:held]  # The model has cropped the cache.
             self._steps.append(tokens.flatten().clone())
             self._fed += tokens.numel()
 
@@ -143,9 +168,12 @@ class Steps:
         if not (self._is_ours(given, named) and isinstance(step, Mapping)):
             return
         held = self._past.get_seq_length()
-        if named.get("is_first_iteration") and named.get("inputs_embeds") is not None:
-            # A further run that starts from embeddings does not show which tokens it expects.
-            self._revised |= held > self._cached
+        if named.get("is_first_iteration"):
+            inputs = {name: value for name, value in named.items() if not _is_implied(name, value)}
+            if self._inputs is None:
+                self._inputs = inputs
+            if held > self._cached:  # This run continues from KV that was computed before it.
+                self._revised |= not _same(self._inputs, inputs)
         sequence: Any = given[0] if given else named.get("input_ids")
         new = _length(step.get("inputs_embeds")) or _length(step.get("input_ids"))
         # A caller that knows about the cache may pass only the new tokens.

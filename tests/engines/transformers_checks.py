@@ -2,6 +2,7 @@
 Python.
 """
 
+import functools
 import itertools
 import logging
 import os
@@ -345,14 +346,48 @@ def staged(kind, revisions, embeds=()):
 
 def a_revision_that_the_output_hides_is_noticed(address):
     revised = [((None, at), ()) for at in (5, 90, 98, 102)]
-    revised += [((5,), ()), ((None, 102, None), ()), ((None, 102), (0,)), ((None, 90), (1,))]
-    sound = [((None, None, None), ()), ((None, None), (0,))]
+    revised += [((5,), ()), ((None, 102, None), ()), ((90, None), (0,)), ((None, 90), (1,))]
+    sound = [((None, None, None), ()), ((None,), (0,))]
     for kind, stages in itertools.product((LlamaForCausalLM, Unhooked), revised + sound):
         hit = hit_of_own_generate(address, staged(kind, *stages), 6, case := f"{kind} {stages}")
         assert hit == (96 if stages in sound else 0), case
+    # Without a hit the answer is right, but its KV is not the prompt's.
+    model = make("llama")
+    model.__class__ = staged(Unhooked, (5,))
+    with PrefixCache(model, dram="64MiB") as cache:
+        cache.generate(prompt(100), **GREEDY)
+        assert cache.last == Reuse(100)
 
 
-def a_generate_that_knows_about_the_cache_keeps_its_hits(address):
+def runs_with_different_inputs_are_noticed(address):
+    class Shifting(LlamaForCausalLM):
+        def forward(self, input_ids, position_ids=None, shift=0, outputs=None, **named):
+            assert not outputs
+            embeds = self.model.embed_tokens(input_ids) + shift
+            return super().forward(inputs_embeds=embeds, position_ids=position_ids, **named)
+
+    def inputs(ids, changed):
+        usual = {"attention_mask": torch.ones_like(ids), "shift": 0.0}
+        usual["outputs"] = {}
+        usual["position_ids"] = torch.arange(ids.shape[1])[None]
+        if changed == "shift":
+            usual[changed] = 0.5
+        elif changed:
+            usual[changed][0, 50] = 0
+        return usual
+
+    cases = [(None, "attention_mask"), (None, "position_ids"), (None, "shift")]
+    for case in [*cases, ("attention_mask", None), (None, None)]:
+
+        class TwoRuns(Shifting):
+            def generate(self, input_ids, case=case, **named):
+                draft = super().generate(input_ids, **named, **inputs(input_ids, case[0]))
+                return super().generate(draft, **named, **inputs(draft, case[1]))
+
+        assert hit_of_own_generate(address, TwoRuns, 6, str(case)) == (0 if any(case) else 96), case
+
+
+def a_generate_that_knows_about_the_cache_keeps_its_hits():
     class NewTokensOnly(LlamaForCausalLM):
         def generate(self, input_ids, past_key_values=None, **named):
             held = past_key_values.get_seq_length() if past_key_values else 0
@@ -362,13 +397,29 @@ def a_generate_that_knows_about_the_cache_keeps_its_hits(address):
 
     class RollingBack(LlamaForCausalLM):
         def generate(self, input_ids, past_key_values=None, **named):
-            named["past_key_values"] = past = past_key_values or DynamicCache()
+            past = DynamicCache() if past_key_values is None else past_key_values
+            named["past_key_values"] = past
             draft = super().generate(input_ids, **named)
             past.crop(-8)
             return super().generate(torch.cat([draft[:, :-9], prompt(2, 1)], 1), **named)
 
-    for kind in (NewTokensOnly, RollingBack):
-        assert hit_of_own_generate(address, kind, 110, str(kind)) == 96, kind
+    class Forcing(LlamaForCausalLM):
+        def generate(self, input_ids, past_key_values=None, **named):
+            past = DynamicCache() if past_key_values is None else past_key_values
+            draft = super().generate(input_ids, past_key_values=past, **named)
+            past.crop(-8)
+            self(prompt(4, 1), past_key_values=past, use_cache=True)
+            ids = torch.cat([draft[:, :-9], prompt(5, 1)], 1)
+            return super().generate(ids, past_key_values=past, **named)
+
+    model = make("llama")
+    for kind in (NewTokensOnly, RollingBack, Forcing):
+        model.__class__ = kind
+        with PrefixCache(model, dram="64MiB") as cache:
+            for length, hit in ((20, 0), (100, 16), (100, 96)):
+                ids = prompt(length)
+                assert torch.equal(cache.generate(ids, **GREEDY), model.generate(ids, **GREEDY))
+                assert cache.last.cached_tokens == hit, kind
 
 
 def threads_that_share_a_model_each_notice_a_revision():
@@ -508,33 +559,66 @@ def a_compiled_model_gets_hits():
 
 
 @mock.patch.dict(os.environ, TORCHDYNAMO_DISABLE="0")
-def a_recomputation_compiles_nothing():
-    def graphs_with(part, wrapped):
+def a_wrapped_generate_compiles_nothing_more():
+    def graphs_and_hit(part, wrapped):
         torch.compiler.reset()
         model, graphs = make("llama", num_hidden_layers=1), []
         model.__class__ = Unhooked
+        how = {"backend": lambda graph, _: graphs.append(graph) or graph, "fullgraph": True}
         with PrefixCache(model, dram="64MiB") as cache:
-            compiled = model.get_submodule(part)
-            compiled.forward = torch.compile(
-                compiled.forward, backend=lambda graph, _: graphs.append(0) or graph, fullgraph=True
-            )
+            if part == "forward":
+                model.forward = torch.compile(model.forward, **how)
+            elif part == "layer":
+                model.model.layers[0].compile(**how)
+            else:
+                model.model.norm = torch.compile(model.model.norm, **how)
             if wrapped:  # Only the output of a wrapped `generate` is checked by recomputation.
                 model.generate = torch.no_grad()(model.generate)
             for length in (100, 100, 120, 10, 1, 40):
                 cache.generate(prompt(length), **GREEDY)
-            assert cache.last.cached_tokens == 32
-        return len(graphs)
+        return len(graphs), cache.last.cached_tokens
 
-    for part in ("", "model.layers.0"):
-        assert graphs_with(part, wrapped=True) == graphs_with(part, wrapped=False) > 0, part
+    for part, hit in (("forward", 32), ("layer", 0), ("norm", 0)):
+        plain, wrapped = (graphs_and_hit(part, wrapped) for wrapped in (False, True))
+        assert 0 < wrapped[0] <= plain[0], part
+        assert (plain[1], wrapped[1]) == (32, hit), part
 
 
-def a_torch_that_may_compile_recomputes_nothing():
-    model = make("llama")
-    model.__class__ = type("Own", (Unhooked, OldGenerate), {})
-    with PrefixCache(model, dram="64MiB") as cache, mock.patch.dict(vars(torch.compiler)):
-        del torch.compiler.set_stance  # torch 2.5 lacks it.
-        assert [answer(cache, model, prompt(100)) for _ in range(2)] == [0, 0]
+@mock.patch.dict(os.environ, TORCHDYNAMO_DISABLE="0")
+def a_compiled_generate_is_not_compiled_again():
+    model = make("llama", num_hidden_layers=1)
+    model.generate = torch.compile(model.generate, backend="eager")
+    with PrefixCache(model, dram="64MiB") as cache:
+        outputs = [cache.generate(prompt(100), **GREEDY) for _ in range(3)]
+        with torch._dynamo.config.patch(error_on_recompile=True):
+            assert torch.equal(cache.generate(prompt(100), **GREEDY), outputs[0])
+        assert cache.last.cached_tokens == 96
+
+
+def patches_during_generate_take_effect():
+    name, seen = "prepare_inputs_for_generation", []
+
+    def patch_of(method):
+        return functools.wraps(method)(lambda *a, **named: seen.append(0) or method(*a, **named))
+
+    class PatchingClass(LlamaForCausalLM):
+        def generate(self, *given, **named):
+            with mock.patch.object(PatchingClass, name, patch_of(getattr(self, name).__func__)):
+                return super().generate(*given, **named)
+
+    class PatchingForGood(LlamaForCausalLM):
+        def generate(self, *given, **named):
+            if not seen:
+                setattr(self, name, patch_of(getattr(self, name)))
+            return super().generate(*given, **named)
+
+    for kind in (PatchingClass, PatchingForGood):
+        model = make("llama")
+        model.__class__ = kind
+        seen.clear()
+        with PrefixCache(model, dram="64MiB") as cache:
+            assert [answer(cache, model, prompt(100)) for _ in range(2)] == [0, 96]
+        assert len(seen) == 4 * 12, kind
 
 
 def built_in_models_with_unusual_caches_answer_rightly():
@@ -557,6 +641,8 @@ def built_in_models_with_unusual_caches_answer_rightly():
     assert hits("gemma3n_text", (40, 40), sliding_window=24, **shared) == [0, 32]
     assert hits("moshi", (20, 20, 60), ffn_dim=64, sliding_window=48, **small) == [0, 16, 0]
     assert hits("prophetnet", (40, 40), num_decoder_layers=2, decoder_ffn_dim=64) == [0, 0]
+    with refused("a DynamicCache"):
+        hits("xlm", (40,), n_layers=2)
 
 
 def a_stream_that_may_be_wrong_raises():
