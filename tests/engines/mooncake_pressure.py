@@ -5,8 +5,8 @@
     python mooncake_pressure.py ADDRESS MIB trace (vllm | sglang) FILE
 
 If ADDRESS is `-`, the script starts the Mooncake wheel's own master, and gives it MIB of memory.
-Hours of traffic pass in seconds here. So that this costs Mooncake no hits, its leases are short,
-and a put is repeated until its background eviction has made room.
+Hours of traffic pass in seconds here, so Mooncake's leases are shortened too, and a put is repeated
+until its background eviction has made room.
 """
 
 import gzip
@@ -23,6 +23,8 @@ from mooncake import store as mooncake
 from mooncake_calls import start_master
 
 LEASE_MS = 100
+# The chats take only seconds. With a longer lease, Mooncake's hits depend on the machine's speed.
+CHATS_LEASE_MS = 20
 NO_SPACE, LEASE_EXPIRED = -200, -707
 OBJECTS_MAX = 4096  # No prompt has more objects.
 ENGINES = 4
@@ -179,7 +181,8 @@ def main(address, mib, program, engine="", source=""):
     with ExitStack() as stack:
         store = mooncake.MooncakeDistributedStore()
         if address == "-":
-            address = start_master(stack, f"--default_kv_lease_ttl={LEASE_MS}")
+            lease_ms = CHATS_LEASE_MS if program == "chats" else LEASE_MS
+            address = start_master(stack, f"--default_kv_lease_ttl={lease_ms}")
         assert (
             store.setup("127.0.0.1", "P2PHANDSHAKE", int(mib) << 20, 64 << 20, "tcp", "", address)
             == 0
