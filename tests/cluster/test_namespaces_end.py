@@ -69,8 +69,9 @@ def test_an_ended_namespace_leaves_the_metrics_and_no_counter_falls(tmp_path):
         specs = [kvstore.BlockSpec(model, weights=of, block_bytes=size) for model, of in names]
         stores = [pool.store(spec=spec) for spec in specs]
         for store in stores:
-            put(store, 1)
-            assert store.match_prefix(keys_of(store, 1)).blocks == CHAIN_BLOCKS
+            assert put(store, 1).visible
+            match = store.match_prefix(keys_of(store, 1))
+            assert (match.answered, match.blocks) == (True, CHAIN_BLOCKS)
         pool.store(spec=facts_spec(specs[0], {"a setting": "on"})).close()
         looker, before = pool.store(), hit_series()
         tokens = looker.demand().tokens

@@ -66,7 +66,7 @@ def test_a_revocation_ends_one_tenants_connections_and_outlives_a_restart_of_eve
     with pytest.raises(kvstore.NodeUnavailable, match="until it knows which are revoked"):
         pool.of("bob", BOB, node.address)
     pool.master.start()
-    until(lambda: pool.states().get(node.address, {}).get("eviction_age_s") is not None)
+    pool.await_answer(node.address)
     for address in (pool.master.address, node.address):
         with pytest.raises(kvstore.NodeRefused, match="tenant bob was revoked"):
             pool.of("bob", BOB, address)

@@ -5,7 +5,7 @@ import time
 import numpy as np
 import pytest
 from gate import Gate
-from nodes import MIB, NodeProcess, until
+from nodes import MIB, NodeProcess
 from pool import Pool
 
 import kvstore
@@ -24,7 +24,7 @@ def test_a_turn_on_eight_ranks_costs_the_master_at_most_sixty_messages(tmp_path)
         Gate(pool.master.address) as gate,
         NodeProcess(tmp_path, master=gate.address, dram=64 * MIB) as node,
     ):
-        until(lambda: pool.states().get(node.address, {}).get("eviction_age_s") is not None)
+        pool.await_answer(node.address)
         scheduler = pool.store(gate.address, SPEC, match_timeout_s=10)
         ranks = [pool.store(gate.address, SPEC.with_rank(rank, RANKS)) for rank in range(RANKS)]
         chain, held = scheduler.keys(range(KNOWN_TOKENS + TURNS * sum(SAVED_TOKENS))), 0

@@ -32,6 +32,12 @@ def barrier(*stores, masters=(), token=b"", copies=True):
         until(lambda: not any(_heard(master, token)["copies"] for master in masters), 60)
 
 
+def await_report(master, token, node):
+    """Returns when `master` has received another report of the node at the address `node`."""
+    before = _heard(master, token)["nodes"].get(node)
+    until(lambda: _heard(master, token)["nodes"].get(node) != before)
+
+
 def _await_news(before, token):
     def has_news(master):
         earlier, now = before[master], _heard(master, token)

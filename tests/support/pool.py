@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
-from barrier import barrier
+from barrier import await_report, barrier
 from nodes import MIB, Holder, MasterProcess, NodeProcess, until
 from timing import timing
 from warm import OtherHost
@@ -40,7 +40,7 @@ class Pool(ExitStack):
         self.callback(self.master.kill)
 
     def node(self, host: str, mib: int = 16, **options) -> NodeProcess:
-        """Starts a node, and waits until it has reported to the master and may use its disks."""
+        """Starts a node, and waits until the master has answered it and it may use its disks."""
         node = NodeProcess(
             self.folder,
             master=self.master.address,
@@ -49,13 +49,17 @@ class Pool(ExitStack):
             **options,
         )
         self.callback(node.kill)
-        address = options.get("advertise", node.address).partition(",")[0]
-        until(lambda: self.states().get(address, {}).get("eviction_age_s") is not None)
+        self.await_answer(options.get("advertise", node.address).partition(",")[0])
         if "ssd" in options:
             token = self.token.decode() or None
             with kvstore.connect(node.address, SPEC, transport="tcp", token=token) as probe:
                 until(lambda: (usage := probe.usage()).ssd_on or usage.ssd_disks_off)
         return node
+
+    def await_answer(self, address: str) -> None:
+        """Waits until a node has the master's first reply. Before that, puts are not `visible`."""
+        until(lambda: self.states().get(address, {}).get("eviction_age_s") is not None)
+        await_report(self.master.address, self.token, address)
 
     def holder(self) -> str:
         """Starts `kvstore hold`, and returns the path of its socket."""
