@@ -14,11 +14,9 @@ import hashlib
 import itertools
 import json
 import logging
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-import numpy as np
 import torch
 from transformers import DynamicCache, cache_utils
 
@@ -31,6 +29,14 @@ from kvstore.integrations.connection import (
     token_of_environment,
 )
 from kvstore.integrations.remote_code import code_digest, remote_classes
+from kvstore.integrations.transformers_arguments import (
+    CACHE_NAMES,
+    TOKEN_TYPES,
+    check_call,
+    description,
+    is_causal,
+    own_arguments,
+)
 from kvstore.integrations.transformers_kv import CACHE_NAME, cache_name, differ, tensors_of
 from kvstore.integrations.transformers_steps import Steps
 from kvstore.integrations.weights import model_name, private_name
@@ -51,19 +57,6 @@ _KV_LAYERS: Final = {
     cache_utils.DynamicSlidingWindowLayer,
     getattr(cache_utils, "DummyLayer", None),
 }
-# These inputs are accepted only if they are all zeros, as they are for plain text.
-_TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")
-_ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
-_CACHE_NAMES: Final = ("cache", "past_key_values", "cache_params")
-# PrefixCache refuses these `generate` arguments, which change the KV handling or the prompt.
-_REFUSED_ARGUMENTS: Final = (
-    *_CACHE_NAMES,
-    *("cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
-    *("assistant_early_exit", "custom_generate", "token_healing", "prefill_chunk_size"),
-    "use_mtp",
-    # The model skips cached tokens, so it cannot return their attention weights or hidden states.
-    *("output_attentions", "output_hidden_states"),
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +89,7 @@ class PrefixCache:
         self._model = model
         self._tensors = _probe(model)
         self._model_uses_cache = True
+        self._undescribed: set[str] = set()  # A warning has named each of these arguments.
         if model.config.model_type in _MODELS_WITH_ONE_TOKEN_STEPS:
             self._give_up("can add only one token at a time to the KV cache")
         self._place = _dtype_and_device(model)
@@ -131,14 +125,14 @@ class PrefixCache:
             input_ids = arguments.pop("inputs", None)
         if not isinstance(salt, bytes):
             raise InvalidArgument(f"salt is {type(salt).__name__}; pass bytes")
-        _check_call(self._model, input_ids, arguments)
+        check_call(self._model, input_ids, arguments)
         if (place := _dtype_and_device(self._model)) != self._place:
             raise InvalidArgument(
                 f"the model runs as {place}, not as {self._place}; make another PrefixCache"
             )
-        # `_check_call` has refused a real cache, so this drops only values such as None.
-        arguments = {name: value for name, value in arguments.items() if name not in _CACHE_NAMES}
-        if not self._model_uses_cache:
+        # `check_call` has refused a real cache, so this drops only values such as None.
+        arguments = {name: value for name, value in arguments.items() if name not in CACHE_NAMES}
+        if not self._model_uses_cache or (own := self._describe(arguments)) is None:
             return self._generate_uncached(input_ids, arguments)
         # The weights may have been trained or replaced since the last call.
         salt = hashlib.sha256(_fingerprint(self._model) + salt).digest()
@@ -148,7 +142,7 @@ class PrefixCache:
         # Use new keys for models like Qwen-VL, because kvstore 0.2.0 saved wrong KV for them.
         if _reset_rope_offsets(self._model):
             salt += b"rope_deltas"
-        return self._generate_cached(input_ids, salt, arguments)
+        return self._generate_cached(input_ids, salt + own, arguments)
 
     def close(self) -> None:
         """Closes the store. An in-process store loses its blocks."""
@@ -160,13 +154,27 @@ class PrefixCache:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def _describe(self, arguments: dict[str, Any]) -> bytes | None:
+        """Returns what the model's own arguments add to the keys, or None if that is unknown."""
+        own = own_arguments(self._model, arguments)
+        texts = {name: description(own[name]) for name in sorted(own)}
+        unknown = {name for name, text in texts.items() if text is None}
+        for name in sorted(unknown - self._undescribed):
+            _log.warning(
+                "calls with %s run without a prefix cache: it may change the KV, and a key can "
+                "cover only numbers, text, and lists or dicts of them",
+                name,
+            )
+        self._undescribed |= unknown
+        return None if unknown else json.dumps(texts).encode() if texts else b""
+
     def _generate_cached(self, input_ids: Any, salt: bytes, arguments: dict[str, Any]) -> Any:
         prompt = input_ids[0].tolist()
         # The last token is never loaded, because the model must compute its logits.
         past, answered = self._load(self.store.keys(prompt[:-1], salt=salt))
         if _starts_over(self._model.config, past.get_seq_length(), len(prompt)):
             past = DynamicCache()
-        types = [name for name in _TOKEN_TYPES if arguments.get(name) is not None]
+        types = [name for name in TOKEN_TYPES if arguments.get(name) is not None]
         cached, steps = past.get_seq_length(), Steps(self._model, prompt, past, types)
         name = cache_name(self._model.generate)
         try:
@@ -301,7 +309,7 @@ def _probe(model: Any) -> list[Any]:
     rope = json.dumps(getattr(config, "rope_parameters", None), default=str)
     kinds = {type(layer) for layer in DynamicCache(config=model.config).layers}
     why = ""
-    both_ways = getattr(config, "use_bidirectional_attention", False) or not _is_causal(model)
+    both_ways = getattr(config, "use_bidirectional_attention", False) or not is_causal(model)
     if model.config.is_encoder_decoder or both_ways:
         why = "its attention is not causal"
     elif kinds - _KV_LAYERS or getattr(model, "_is_stateful", False):
@@ -323,11 +331,6 @@ def _probe(model: Any) -> list[Any]:
             "call to the next, beside its keys and values"
         )
     return tensors
-
-
-def _is_causal(model: Any) -> bool:
-    configs = (model.config, model.config.get_text_config())
-    return all(getattr(config, "is_causal", True) is not False for config in configs)
 
 
 def _reset_rope_offsets(model: Any) -> bool:
@@ -367,67 +370,6 @@ def _keeps_state(model: Any) -> bool:
     finally:
         for module in training:
             module.training = True
-
-
-def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
-    if not isinstance(input_ids, torch.Tensor) or input_ids.ndim != 2 or len(input_ids) != 1:
-        given = getattr(input_ids, "shape", type(input_ids).__name__)
-        raise InvalidArgument(f"input_ids is {given}; pass one prompt, a tensor of shape (1, n)")
-    if model.training:
-        raise InvalidArgument("the model is in training mode; call model.eval()")
-    if getattr(model, "peft_config", None):
-        raise InvalidArgument(
-            "the cache cannot detect when PEFT adapters are switched; call merge_and_unload() first"
-        )
-
-    def setting(name: str) -> Any:
-        if name in arguments:
-            return arguments[name]
-        value = getattr(arguments.get("generation_config"), name, None)
-        # As in `generate`, an unset field falls back to the model's own generation_config.
-        return getattr(model.generation_config, name, None) if value is None else value
-
-    refused = [name for name in _ONE_SEQUENCE if (setting(name) or 1) > 1]
-    refused += [name for name in _REFUSED_ARGUMENTS if setting(name) not in (None, False, "hybrid")]
-    refused += ["use_cache"] if setting("use_cache") is False else []
-    refused += ["is_causal"] if arguments.get("is_causal") is False or not _is_causal(model) else []
-    # Refuse padding, custom positions and images, because block keys depend only on token ids.
-    refused += [name for name, value in arguments.items() if not _is_plain_text(name, value)]
-    if arguments.get("attention_mask") is None and _looks_padded(input_ids, setting):
-        raise InvalidArgument(
-            "the prompt contains the pad token, which generate would mask; remove the padding, or "
-            "pass the tokenizer's attention_mask"
-        )
-    if refused:
-        raise InvalidArgument(
-            f"a prefix cache serves one unpadded sequence of text, and cannot follow {refused[0]}; "
-            "call model.generate for this"
-        )
-
-
-def _is_plain_text(name: str, value: Any) -> bool:
-    """Returns False if an argument of `generate` adds something other than plain text.
-
-    Examples are padding, custom positions, and images or lists of images.
-    """
-    if name.endswith("_token_id"):
-        return True
-    if isinstance(value, torch.Tensor | np.ndarray):
-        unpadded = name == "attention_mask" and bool(value.all())
-        return unpadded or (name in _TOKEN_TYPES and not value.any())
-    if isinstance(value, Mapping):
-        value = list(value.values())
-    return not isinstance(value, list | tuple) or all(_is_plain_text("", each) for each in value)
-
-
-def _looks_padded(input_ids: Any, setting: Callable[[str], Any]) -> bool:
-    """Returns whether the prompt contains a pad token that `generate` would mask by default."""
-
-    def tokens(name: str) -> set[int]:
-        value = setting(name)
-        return set() if value is None else set(torch.as_tensor(value).flatten().tolist())
-
-    return not (tokens("pad_token_id") - tokens("eos_token_id")).isdisjoint(input_ids[0].tolist())
 
 
 @functools.lru_cache(maxsize=16)

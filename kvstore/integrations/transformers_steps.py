@@ -15,6 +15,7 @@ import torch
 from transformers import GenerationMixin
 
 from kvstore.integrations.method_hooks import hooked
+from kvstore.integrations.transformers_arguments import description
 from kvstore.integrations.transformers_kv import holds, is_stock_generate, tensors_of
 
 
@@ -39,17 +40,6 @@ def _is_implied(name: str, value: Any) -> bool:
     return bool(value.all() if name == "attention_mask" else not value.any())
 
 
-def _same(one: dict[str, Any], other: dict[str, Any]) -> bool:
-    """Returns whether two runs are known to have the same inputs, which excludes any tensor."""
-
-    def same(value: Any, again: Any) -> bool:
-        if isinstance(value, str | int | float):
-            return type(value) is type(again) and bool(value == again)
-        return value is again and not isinstance(value, torch.Tensor)
-
-    return one.keys() == other.keys() and all(same(one[name], other[name]) for name in one)
-
-
 class Steps:
     """Records the tokens of each step with which `model` continues `prompt` from the KV in `past`.
 
@@ -72,10 +62,10 @@ class Steps:
         # After `n` tokens were fed, the first layer's last K was `self._ends[n]`.
         self._ends: dict[int, Any] = {}
         # The latest step was meant to continue this sequence, of which `forward` sees only the end.
-        self._sequence = prompt
+        self._sequence = torch.tensor(prompt, device="cpu")
         self._revised = False
-        # The first run of the stock `generate` got these inputs beside its tokens.
-        self._inputs: dict[str, Any] | None = None
+        # Each run of the stock `generate` adds a description of its inputs other than the tokens.
+        self._inputs: list[str | None] = []
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -130,7 +120,7 @@ class Steps:
 
     def _was_meant(self, tokens: list[int]) -> bool:
         """Returns whether every step was meant to continue `tokens`, and not a revision of them."""
-        return not self._revised and _agree(self._sequence, tokens)
+        return not self._revised and _agree(self._sequence.tolist(), tokens)
 
     def _tokens(self) -> list[int]:
         """Returns the cached tokens, followed by those of the recorded steps."""
@@ -158,7 +148,7 @@ class Steps:
         if isinstance(tokens, torch.Tensor):
             if not self.is_stock and (held := self._past.get_seq_length()):
                 self._ends[self._fed] = self._last_key().clone()
-                if not _agree(self._sequence[held:], tokens.flatten().tolist()):
+                if not _agree(self._sequence[held:].tolist(), tokens.flatten().tolist()):
                     self._sequence = self._sequence[:held]  # The model has cropped the cache.
             self._steps.append(tokens.flatten().clone())
             self._fed += tokens.numel()
@@ -169,14 +159,18 @@ class Steps:
             return
         held = self._past.get_seq_length()
         if named.get("is_first_iteration"):
-            inputs = {name: value for name, value in named.items() if not _is_implied(name, value)}
-            if self._inputs is None:
-                self._inputs = inputs
-            if held > self._cached:  # This run continues from KV that was computed before it.
-                self._revised |= not _same(self._inputs, inputs)
+            inputs = [
+                (name, value)
+                for name, value in sorted(named.items())
+                if value is not self._past and not _is_implied(name, value)
+            ]
+            self._inputs.append(description(inputs))
+            if held > self._cached or len(self._inputs) > 1:  # The runs share KV.
+                self._revised |= None in self._inputs or len(set(self._inputs)) > 1
         sequence: Any = given[0] if given else named.get("input_ids")
         new = _length(step.get("inputs_embeds")) or _length(step.get("input_ids"))
         # A caller that knows about the cache may pass only the new tokens.
         if new and _length(sequence) == held + new:
-            earlier, self._sequence = self._sequence[:held], sequence[0].tolist()
-            self._revised |= not _agree(earlier, self._sequence)
+            earlier = self._sequence[:held]
+            self._sequence = sequence[0].to("cpu", torch.long, copy=True)
+            self._revised |= not torch.equal(earlier, self._sequence[: len(earlier)])

@@ -40,6 +40,8 @@ def test_hits_give_the_same_logits(tmp_path, name):
         "patches_during_generate_take_effect",
         "threads_that_share_a_model_each_notice_a_revision",
         "other_weights_and_salts_miss",
+        "a_models_own_arguments_are_in_the_keys",
+        "a_models_own_generation_settings_are_in_the_keys",
         "token_types_of_plain_text_are_taken_and_are_in_the_keys",
         "a_model_that_remembers_its_last_call_is_refused",
         "what_keys_do_not_cover_is_refused",

@@ -359,13 +359,58 @@ def a_revision_that_the_output_hides_is_noticed(address):
         assert cache.last == Reuse(100)
 
 
-def runs_with_different_inputs_are_noticed(address):
-    class Shifting(LlamaForCausalLM):
-        def forward(self, input_ids, position_ids=None, shift=0, outputs=None, **named):
-            assert not outputs
-            embeds = self.model.embed_tokens(input_ids) + shift
-            return super().forward(inputs_embeds=embeds, position_ids=position_ids, **named)
+class Shifting(LlamaForCausalLM):
+    """Its `forward` has two arguments of its own, and each of them changes the KV."""
 
+    def forward(
+        self, input_ids, attention_mask=None, position_ids=None, shift=0.25, outputs=None, **named
+    ):
+        shift = (shift or 0) + (outputs["shift"] if outputs else 0)
+        named |= {"attention_mask": attention_mask, "position_ids": position_ids}
+        return super().forward(inputs_embeds=self.model.embed_tokens(input_ids) + shift, **named)
+
+
+def a_models_own_arguments_are_in_the_keys():
+    model, ids = make("llama"), prompt(100)
+    model.__class__ = Shifting
+    nested = [{"outputs": {"shift": shift}} for shift in (0.5, 1)]
+    with PrefixCache(model, dram="64MiB") as cache:
+        for own in ({}, {"shift": 0.5}, {"shift": 1}, {"shift": None}, *nested):
+            assert [answer(cache, model, ids, **own) for _ in range(2)] == [0, 96], own
+        stock = {"repetition_penalty": 1.2, "logits_processor": [lambda _, scores: scores]}
+        assert answer(cache, model, ids, outputs=None, **stock) == 96
+
+        class Options:
+            shift = 0.5
+            __getitem__ = object.__getattribute__
+
+        options, logger = Options(), logging.getLogger("kvstore.transformers")
+        with mock.patch.object(logger, "warning") as warning:
+            for options.shift in (0.5, 1):
+                assert answer(cache, model, ids, outputs=options) == 0
+        assert [call.args[1] for call in warning.call_args_list] == ["outputs"]
+        assert answer(cache, model, ids) == 96
+
+
+def a_models_own_generation_settings_are_in_the_keys():
+    class Configured(Shifting):
+        def generate(self, *given, generation_config=None, **named):
+            shift = (generation_config or self.generation_config).level
+            return super().generate(*given, shift=shift, **named)
+
+    model, ids = make("llama"), prompt(100)
+    with PrefixCache(model, dram="64MiB") as cache:
+        assert answer(cache, model, ids) == 0
+        model.generation_config.level = 0
+        assert answer(cache, model, ids) == 96  # The stock `generate` ignores the setting.
+        model.__class__ = Configured
+        for model.generation_config.level in (0.5, 1):
+            assert [answer(cache, model, ids) for _ in range(2)] == [0, 96]
+        own = {"generation_config": GenerationConfig(level=2)}
+        assert [answer(cache, model, ids, **own) for _ in range(2)] == [0, 96]
+
+
+def runs_with_different_inputs_are_noticed(address):
     def inputs(ids, changed):
         usual = {"attention_mask": torch.ones_like(ids), "shift": 0.0}
         usual["outputs"] = {}
@@ -385,6 +430,21 @@ def runs_with_different_inputs_are_noticed(address):
                 return super().generate(draft, **named, **inputs(draft, case[1]))
 
         assert hit_of_own_generate(address, TwoRuns, 6, str(case)) == (0 if any(case) else 96), case
+
+    for shifts in ((0, 0), (0, 0.5), (0.5, 0)):
+
+        class Mutating(Shifting):
+            def generate(self, input_ids, past_key_values=None, shifts=shifts, **named):
+                past = DynamicCache() if past_key_values is None else past_key_values
+                named |= {"past_key_values": past, "shift": 0, "outputs": {"shift": shifts[0]}}
+                draft = super().generate(input_ids, **named)
+                named["outputs"]["shift"] = shifts[1]
+                if shifts[0]:  # The cache keeps no trace of the first run.
+                    past.crop(-past.get_seq_length())
+                return super().generate(draft, attention_mask=torch.ones_like(draft), **named)
+
+        hit = hit_of_own_generate(address, Mutating, 6, str(shifts))
+        assert hit == (0 if any(shifts) else 96), shifts
 
 
 def a_generate_that_knows_about_the_cache_keeps_its_hits():
