@@ -22,6 +22,8 @@ constexpr size_t kRecheckKeys = 16384, kRecheckStepKeys = 256;
 constexpr int kUsualReplicasMax = 3;
 // A drain fails after this many failed copies of the same block.
 constexpr uint8_t kDrainFailuresMax = 6;
+// A block that its destination did not keep is offered again at most this often.
+constexpr uint8_t kPassesMax = 3;
 // A repair resumes when a node's free space has grown by 1/64 of its pool.
 constexpr uint64_t kNewRoomDivisor = 64;
 
@@ -540,7 +542,8 @@ void CopyScheduler::note_at_source(const CopyOrders::Flight& flight, const wire:
     drain.progress.left -= std::min<uint64_t>(drain.progress.left, done.copied);
   }
   if (!done.failed && queue.failed.empty()) queue.backoff = 0;
-  if (!done.failed || of_drain != source->drains()) return;
+  if (of_drain != source->drains()) return;
+  if (!done.failed) return requeue_passed_over(flight, *source);
   ++queue.num_failures;
   const std::unordered_set<BlockKey, HashKey> arrived(done.arrived.begin(), done.arrived.end());
   for (UnderReplicatedBlock block : flight.blocks) {
@@ -551,6 +554,28 @@ void CopyScheduler::note_at_source(const CopyOrders::Flight& flight, const wire:
     } else if (block.replicas > 0) {
       queue.failed.push_back(block);
     }
+  }
+}
+
+// A destination can lose its room after the order, for example with its disk. It then passes over a
+// block, or evicts it at once. The block gets another try if some other node has free space.
+void CopyScheduler::requeue_passed_over(const CopyOrders::Flight& flight, Member& source) {
+  Nodes with_room;
+  for (const auto& [number, other] : members_.table()) {
+    if (number != flight.destination && other->is_destination() && other->state.load.free_bytes > 0)
+      with_room.push_back(other.get());
+  }
+  const Member* const destination = members_.find(flight.destination);
+  if (with_room.empty() || destination == nullptr) return;
+  const std::vector<Replicas> all = replicas_of(flight.blocks, &UnderReplicatedBlock::key);
+  for (size_t i = all.size(); i-- > 0;) {
+    UnderReplicatedBlock block = flight.blocks[i];
+    const auto holds = [&](const Member* other) { return all[i].has(*other); };
+    if (all[i].count >= block.replicas || holds(destination) ||
+        std::ranges::all_of(with_room, holds) || block.passes++ == kPassesMax)
+      continue;
+    source.copies.queue.blocks.push_front(block);
+    ++source.copies.queue.num_failures;
   }
 }
 

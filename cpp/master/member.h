@@ -43,7 +43,8 @@ struct UnderReplicatedBlock {
   uint8_t replicas = 0;
   wire::CopyReason reason{};
   uint8_t failures = 0;
-  bool kept = false;  // It is true if the source's replica has a persistent pin.
+  bool kept = false;   // It is true if the source's replica has a persistent pin.
+  uint8_t passes = 0;  // This many destinations have had no room for the block after all.
 };
 
 // MemberOrders is the state that CopyOrders keeps for one member.

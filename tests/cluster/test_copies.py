@@ -120,6 +120,27 @@ def test_the_replicas_on_a_lost_disk_are_repaired(pool, tmp_path, fate):
     assert [read(store, chain) for chain in range(8)] == [CHAIN_BLOCKS] * 8
 
 
+@pytest.mark.slow
+def test_a_repair_goes_on_elsewhere_if_its_destinations_disk_fails(pool, tmp_path):
+    lost, _ = pool.node("a"), pool.node("b")
+    store = pool.store(replicas=2)
+    for chain in range(8):
+        assert put(store, chain).replicas == 2
+    failing = pool.node("c", 4, ssd=tmp_path / "ssd", ssd_capacity="64MiB", copy_rate="2MiB")
+    direct = pool.store(failing.address)
+    for chain in range(8, 14):  # Without its disk, the node has no room for the older blocks.
+        put(direct, chain)
+    lost.kill()
+    until(lambda: pool.copied("repair") > 0)
+    spare = pool.store(pool.node("d").address)
+    limit_file_size(failing.pid, 0)
+    put(direct, 14)
+    until(lambda: pool.states()[failing.address]["disks_off"])
+    keys = [key for chain in range(8) for key in keys_of(store, chain)]
+    # The full node may take a few replicas into its reserve, and evict them after it has said so.
+    until(lambda: (direct.exists(keys) | spare.exists(keys)).sum() >= len(keys) - 8)
+
+
 def test_a_put_of_held_blocks_makes_up_their_replicas_and_raises_the_wanted_count(pool):
     nodes = [pool.node(host) for host in "abc"]
     put(pool.store(), 1, node=nodes[0].address)

@@ -173,6 +173,26 @@ TEST_CASE("a full node is given only what is younger than its next victim") {
   CHECK(cluster.num_ordered == 3);
 }
 
+TEST_CASE("a copy goes to another node if its destination has filled up since the order") {
+  bool drains = false;
+  SUBCASE("in a repair") {}
+  SUBCASE("in a drain") { drains = true; }
+  uint64_t num_ordered = 0;
+  for (const size_t full : {2, 3}) {  // The master chooses one of these nodes at first.
+    SmallCluster cluster(4);
+    cluster.put_pairs(5);
+    if (drains) cluster.drain(0, 0);
+    if (!drains) cluster.nodes[0].process.reset();
+    for (int step = 0; cluster.num_ordered == 0; cluster.run(kMillisecond / 100))
+      REQUIRE(++step < 1'000'000);
+    cluster.flood(full, 100);
+    cluster.run(10 * kSecond);
+    for (uint32_t block = 0; block < 5; ++block) CHECK(cluster.replicas(block) == (drains ? 3 : 2));
+    num_ordered += cluster.num_ordered;
+  }
+  CHECK(num_ordered == 3 * 5);
+}
+
 TEST_CASE("eviction is no reason to repair, but a use is") {
   SmallCluster cluster(3);
   cluster.put_pairs(10);
