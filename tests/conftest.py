@@ -23,6 +23,7 @@ from sample import sample
 WORKERS_MAX = 4  # Each pytest worker may use several GiB.
 TIMEOUT_LONG_S = 3600
 MATCH_TIMEOUT_S = 2
+LOG_END_BYTES = 4000
 # faulthandler ends the run this long after pytest-timeout should have fired.
 STUCK_AFTER_TIMEOUT_S = 60
 
@@ -115,6 +116,18 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         return (yield)
     finally:
         faulthandler.cancel_dump_traceback_later()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
+    """Adds the end of each daemon's log to a failure, because a later run deletes the logs."""
+    report = yield
+    folder = (getattr(item, "funcargs", None) or {}).get("tmp_path")
+    for log in sorted(folder.glob("*.log")) if report.failed and folder else ():
+        if log.is_file():
+            end = log.read_bytes()[-LOG_END_BYTES:].decode(errors="replace")
+            report.sections.append((f"The end of {log.name}", end))
+    return report
 
 
 @pytest.fixture
