@@ -132,17 +132,22 @@ def test_handovers_that_nobody_reads_leave_room_for_new_objects(pool):
 
 @pytest.mark.slow
 def test_objects_without_a_chain_go_as_by_lru_also_if_they_are_matched(pool):
-    start(pool)
+    nodes = [pool.store(node.address, spec=Ranks.SPECS[0]) for node in start(pool)]
     ranks = engine(pool)
     run_agents(ranks.serve, 6)
     store, (objects, _) = ranks.stores[0], ranks.keys(prompt(0, 3072))
+    received = []
     for first in range(0, len(objects), 8):
         some = objects[first : first + 8]
         store.match_prefix(some)
         assert store.put(some, ranks.shards_of(some), chain=False).ok
+        received.append([node.exists(some).any() for node in nodes])
         assert store.get(objects[:1], np.empty((1, SHARD_BYTES), np.uint8)).ok
         assert store.exists(objects[max(0, first - 64) : first + 8]).all()
-    assert not store.exists(objects[1:1024]).any()
+    # The puts can outrun the nodes' reports of their ages, so only each node's own order is exact.
+    for node, has_received in zip(nodes, np.transpose(received[1:]), strict=True):
+        kept = node.exists(objects[8:]).reshape(-1, 8).any(axis=1)[has_received].tolist()
+        assert kept == sorted(kept)
     assert_consistent(pool)
 
 

@@ -382,7 +382,8 @@ def test_a_node_that_is_lost_during_a_restart_is_repaired_afterwards(tmp_path):
 @pytest.mark.long
 @pytest.mark.ci
 def test_four_full_nodes_restart_under_traffic_and_copy_nothing(tmp_path):
-    with Pool(tmp_path, "--repair-s", "0.5") as pool, ExitStack() as stack:
+    # A node that stalls on a busy machine would start a repair, as would restarts that overlap.
+    with Pool(tmp_path, "--suspect-s", "10", "--repair-s", "0.5") as pool, ExitStack() as stack:
         ssd = {"ssd_capacity": "32MiB", "hot_fraction": 0}
         nodes = [
             pool.node(f"host{n}", ssd=str(tmp_path / f"ssd{n}"), keep_pool=pool.holder(), **ssd)
@@ -410,7 +411,7 @@ def test_four_full_nodes_restart_under_traffic_and_copy_nothing(tmp_path):
         for node in nodes:
             pool.restart(node)
             assert "drain" not in node.log()
-        pool.barrier()
+            pool.barrier()
         assert thread.is_alive()
         assert np.mean(found) > 0.9 * CHAIN_BLOCKS
         assert len(before & {block.key for block in store.list()}) >= 0.99 * len(before)
@@ -418,4 +419,4 @@ def test_four_full_nodes_restart_under_traffic_and_copy_nothing(tmp_path):
         assert pool.copied("repair") == pool.copied("drain") == 0
         # Repair after a node loss shows that both tiers kept their replication factors.
         assert nodes[0].process.kill() is None
-        until(lambda: pool.copied("repair") > 0, 20)
+        until(lambda: pool.copied("repair") > 0, 40)
