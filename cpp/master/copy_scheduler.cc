@@ -22,8 +22,6 @@ constexpr size_t kRecheckKeys = 16384, kRecheckStepKeys = 256;
 constexpr int kUsualReplicasMax = 3;
 // A drain fails after this many failed copies of the same block.
 constexpr uint8_t kDrainFailuresMax = 6;
-// A block that its destination did not keep is offered again at most this often.
-constexpr uint8_t kPassesMax = 3;
 // A repair resumes when a node's free space has grown by 1/64 of its pool.
 constexpr uint64_t kNewRoomDivisor = 64;
 
@@ -458,7 +456,6 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
     return source.orders.keys_out < kWindowKeys && source.orders.bytes_out < kWindowBytes;
   };
   if (queue.blocks.empty() || !has_room()) return;
-  const auto reaches = [&](const Member& other) { return can_pull_from(source, other); };
   // A copy can fail because two nodes cannot reach each other. Use the number of failures as the
   // random seed, so that a retry picks a different destination.
   DestinationChooser chooser(members_.table(), queue.num_failures);
@@ -482,9 +479,13 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
       replicas.holders.push_back(coming);
     }
     if (block.kept) order_pins(source, block, replicas.holders);
+    const auto fits = [&](const Member& other) {
+      return can_pull_from(source, other) &&
+             std::ranges::count(block.passed_over_by, other.node.number) == 0;
+    };
     for (; is_short && replicas.count < block.replicas; ++replicas.count) {
       Member* const to =
-          chooser.choose(block.key, block.bytes, now - block.used_at, replicas.holders, reaches);
+          chooser.choose(block.key, block.bytes, now - block.used_at, replicas.holders, fits);
       set_skipped(block.key, to == nullptr && has_destination(source, replicas.holders));
       if (to == nullptr) break;
       orders_.add(source, *to, block);
@@ -536,14 +537,16 @@ void CopyScheduler::note_at_source(const CopyOrders::Flight& flight, const wire:
   MemberCopies::Queue& queue = source->copies.queue;
   MemberCopies::Drain& drain = source->copies.drain;
   const bool of_drain = flight.blocks.front().reason == CopyReason::kDrain;
+  const bool is_current = of_drain == source->drains();
+  uint64_t moved = done.copied;
+  if (is_current && !done.failed) moved = std::min(moved, requeue_passed_over(flight, *source));
   if (of_drain) {
     drain.copied |= done.copied > 0;
-    drain.progress.moved += done.copied;
-    drain.progress.left -= std::min<uint64_t>(drain.progress.left, done.copied);
+    drain.progress.moved += moved;
+    drain.progress.left -= std::min(drain.progress.left, moved);
   }
   if (!done.failed && queue.failed.empty()) queue.backoff = 0;
-  if (of_drain != source->drains()) return;
-  if (!done.failed) return requeue_passed_over(flight, *source);
+  if (!done.failed || !is_current) return;
   ++queue.num_failures;
   const std::unordered_set<BlockKey, HashKey> arrived(done.arrived.begin(), done.arrived.end());
   for (UnderReplicatedBlock block : flight.blocks) {
@@ -557,26 +560,24 @@ void CopyScheduler::note_at_source(const CopyOrders::Flight& flight, const wire:
   }
 }
 
-// A destination can lose its room after the order, for example with its disk. It then passes over a
-// block, or evicts it at once. The block gets another try if some other node has free space.
-void CopyScheduler::requeue_passed_over(const CopyOrders::Flight& flight, Member& source) {
-  Nodes with_room;
-  for (const auto& [number, other] : members_.table()) {
-    if (number != flight.destination && other->is_destination() && other->state.load.free_bytes > 0)
-      with_room.push_back(other.get());
-  }
-  const Member* const destination = members_.find(flight.destination);
-  if (with_room.empty() || destination == nullptr) return;
+// A destination may have less room than it had reported, for example because its disk has failed.
+// It then passes over a block, or evicts it at once. This function queues such blocks for other
+// nodes, and returns how many of the order's blocks the destination does hold.
+uint64_t CopyScheduler::requeue_passed_over(const CopyOrders::Flight& flight, Member& source) {
+  const Member& destination = *members_.find(flight.destination);
   const std::vector<Replicas> all = replicas_of(flight.blocks, &UnderReplicatedBlock::key);
+  uint64_t held = 0;
   for (size_t i = all.size(); i-- > 0;) {
     UnderReplicatedBlock block = flight.blocks[i];
-    const auto holds = [&](const Member* other) { return all[i].has(*other); };
-    if (all[i].count >= block.replicas || holds(destination) ||
-        std::ranges::all_of(with_room, holds) || block.passes++ == kPassesMax)
-      continue;
-    source.copies.queue.blocks.push_front(block);
-    ++source.copies.queue.num_failures;
+    auto* const unused = std::ranges::find(block.passed_over_by, NodeNumber{0});
+    if (all[i].has(destination)) {
+      ++held;
+    } else if (all[i].count < block.replicas && unused != block.passed_over_by.end()) {
+      *unused = flight.destination;
+      source.copies.queue.blocks.push_front(block);
+    }
   }
+  return held;
 }
 
 // ---- hot blocks, and requests ------------------------------------------------------------------

@@ -2,6 +2,7 @@
 // Each component of the master keeps its per-node state in a struct here.
 #pragma once
 
+#include <array>
 #include <atomic>
 #include <deque>
 #include <map>
@@ -43,8 +44,9 @@ struct UnderReplicatedBlock {
   uint8_t replicas = 0;
   wire::CopyReason reason{};
   uint8_t failures = 0;
-  bool kept = false;   // It is true if the source's replica has a persistent pin.
-  uint8_t passes = 0;  // This many destinations have had no room for the block after all.
+  bool kept = false;  // It is true if the source's replica has a persistent pin.
+  // These nodes were told to copy the block, but did not keep it. Unused entries are zero.
+  std::array<NodeNumber, 3> passed_over_by{};
 };
 
 // MemberOrders is the state that CopyOrders keeps for one member.

@@ -141,6 +141,26 @@ def test_a_repair_goes_on_elsewhere_if_its_destinations_disk_fails(pool, tmp_pat
     until(lambda: (direct.exists(keys) | spare.exists(keys)).sum() >= len(keys) - 8)
 
 
+@pytest.mark.slow
+def test_a_drain_turns_from_a_node_full_of_pins_to_one_full_of_older_blocks(pool):
+    pinned = pool.store(pool.node("a", 2, pin_fraction=1).address)
+    for name in map(str, range(31)):
+        assert pinned.put([name], [bytes(BLOCK_BYTES)]).ok
+        assert pinned.pin([name]) == 1
+    pool.callback(pinned.writing(["last"]).abort)
+    time.sleep(1)  # The master prefers the node whose blocks are older.
+    spare = pool.store(pool.node("b", 8, policy="lru").address)
+    for chain in range(4, 16):
+        put(spare, chain)
+    time.sleep(2)  # The master knows a node's ages only as of its last report.
+    leaving = pool.node("c")
+    for chain in range(4):
+        put(pool.store(leaving.address), chain)
+    pool.barrier()
+    assert "64 blocks were copied, 0 given up" in command("drain", leaving.address).stdout
+    assert [read(spare, chain) for chain in range(4)] == [CHAIN_BLOCKS] * 4
+
+
 def test_a_put_of_held_blocks_makes_up_their_replicas_and_raises_the_wanted_count(pool):
     nodes = [pool.node(host) for host in "abc"]
     put(pool.store(), 1, node=nodes[0].address)

@@ -188,6 +188,7 @@ TEST_CASE("a copy goes to another node if its destination has filled up since th
     cluster.flood(full, 100);
     cluster.run(10 * kSecond);
     for (uint32_t block = 0; block < 5; ++block) CHECK(cluster.replicas(block) == (drains ? 3 : 2));
+    if (drains) CHECK(cluster.node(0).replication().drain().progress.moved == 5);
     num_ordered += cluster.num_ordered;
   }
   CHECK(num_ordered == 3 * 5);
