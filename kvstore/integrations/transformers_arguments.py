@@ -28,6 +28,7 @@ _REFUSED_ARGUMENTS: Final = (
     # The model skips cached tokens, so it cannot return their attention weights or hidden states.
     *("output_attentions", "output_hidden_states"),
 )
+_SCALARS: Final = (str, bytes, Number, Enum, np.generic, torch.dtype, torch.device)
 # The stock `generate` uses these arguments and settings without any effect on a token's KV.
 _STOCK_SETTINGS: Final = frozenset(vars(GenerationConfig()))
 _STOCK_ARGUMENTS: Final = frozenset(
@@ -108,15 +109,14 @@ def _looks_padded(input_ids: Any, setting: Callable[[str], Any]) -> bool:
 
 def own_arguments(model: Any, arguments: dict[str, Any]) -> dict[str, Any]:
     """Returns what a call passes on to the model's own code, and what may thus change the KV."""
-    declared = inspect.signature(model.forward).parameters
     known = {*_STOCK_ARGUMENTS, *_STOCK_SETTINGS, *TOKEN_TYPES}
-    unset = {name for name, parameter in declared.items() if parameter.default is None}
+    is_built_in = _is_built_in(model)
     own = {
         name: value
         for name, value in arguments.items()
-        if name not in known and not (value is None and name in unset)
+        if name not in known and not (value is None and is_built_in)
     }
-    if not is_stock_generate(model.generate):  # It may read settings that transformers lacks.
+    if not is_built_in:  # Its code may read settings that transformers lacks.
         configs = {"model": model.generation_config, "call": arguments.get("generation_config")}
         for whose, config in configs.items():
             settings = getattr(config, "__dict__", {})
@@ -125,9 +125,17 @@ def own_arguments(model: Any, arguments: dict[str, Any]) -> dict[str, Any]:
     return own
 
 
+def _is_built_in(model: Any) -> bool:
+    """Returns whether the model's class, `generate` and `forward` are those of transformers."""
+    if not is_stock_generate(model.generate):
+        return False
+    inner = model.generate.__self__  # `model` may be a wrapper.
+    return type(inner).__module__.startswith("transformers.") and "forward" not in vars(inner)
+
+
 def description(value: Any) -> str | None:
     """Returns a text that identifies plain data. Returns None for a tensor or any other object."""
-    if value is None or isinstance(value, str | bytes | Number | Enum):
+    if value is None or isinstance(value, _SCALARS):
         return repr(value)
     if not isinstance(value, Mapping | list | tuple):
         return None

@@ -6,6 +6,7 @@ skip or recompute tokens.
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -15,7 +16,7 @@ import torch
 from transformers import GenerationMixin
 
 from kvstore.integrations.method_hooks import hooked
-from kvstore.integrations.transformers_arguments import description
+from kvstore.integrations.transformers_arguments import TOKEN_TYPES, description
 from kvstore.integrations.transformers_kv import holds, is_stock_generate, tensors_of
 
 
@@ -30,14 +31,25 @@ def _length(inputs: Any) -> int:
 
 
 def _is_implied(name: str, value: Any) -> bool:
-    """Returns whether an input of a run has no effect on the KV beyond that of the tokens."""
-    if name in ("input_ids", "cache_position", "next_sequence_length") or value is None:
-        return True
-    if not isinstance(value, torch.Tensor):
-        return isinstance(value, Mapping) and not value  # Text alone has no encoder outputs.
-    if name == "position_ids":
+    """Returns whether an input of a run is one that the stock `generate` derives from the text."""
+    if name == "position_ids" and isinstance(value, torch.Tensor):
         return bool((value == torch.arange(value.shape[-1], device=value.device)).all())
-    return bool(value.all() if name == "attention_mask" else not value.any())
+    if name == "attention_mask" and isinstance(value, torch.Tensor):
+        return bool(value.all())
+    if name in ("position_ids", "attention_mask", "inputs_embeds", "mm_encoder_outputs"):
+        return value is None or (isinstance(value, Mapping) and not value)
+    return name in ("input_ids", "cache_position", "next_sequence_length")
+
+
+def _describe_inputs(named: dict[str, Any], past: Any) -> str | None:
+    """Describes what a run gets beside its tokens and its cache. Returns None if it cannot."""
+    inputs = {}
+    for name, value in sorted(named.items()):
+        if name in TOKEN_TYPES and isinstance(value, torch.Tensor) and not value.any():
+            inputs[name] = "zeros"
+        elif value is not past and not _is_implied(name, value):
+            inputs[name] = value
+    return description(inputs)
 
 
 class Steps:
@@ -64,8 +76,8 @@ class Steps:
         # The latest step was meant to continue this sequence, of which `forward` sees only the end.
         self._sequence = torch.tensor(prompt, device="cpu")
         self._revised = False
-        # Each run of the stock `generate` adds a description of its inputs other than the tokens.
-        self._inputs: list[str | None] = []
+        # This describes the inputs of each model's first run of the stock `generate`.
+        self._inputs: dict[Any, str | None] = {}
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -74,7 +86,8 @@ class Steps:
         with step, ExitStack() as hooks:
             for model in () if self.is_stock else self._models:
                 if hasattr(type(model), name := "prepare_inputs_for_generation"):
-                    hooks.enter_context(hooked(model, name, self._record_sequence))
+                    hook = functools.partial(self._record_sequence, model)
+                    hooks.enter_context(hooked(model, name, hook))
             yield
 
     def computed(self, output: list[int]) -> list[int] | None:
@@ -153,20 +166,19 @@ class Steps:
             self._steps.append(tokens.flatten().clone())
             self._fed += tokens.numel()
 
-    def _record_sequence(self, given: tuple[Any, ...], named: dict[str, Any], step: Any) -> None:
+    def _record_sequence(
+        self, model: Any, given: tuple[Any, ...], named: dict[str, Any], step: Any
+    ) -> None:
         """Notes which tokens a step leaves out because it expects their KV in the cache."""
         if not (self._is_ours(given, named) and isinstance(step, Mapping)):
             return
         held = self._past.get_seq_length()
         if named.get("is_first_iteration"):
-            inputs = [
-                (name, value)
-                for name, value in sorted(named.items())
-                if value is not self._past and not _is_implied(name, value)
-            ]
-            self._inputs.append(description(inputs))
-            if held > self._cached or len(self._inputs) > 1:  # The runs share KV.
-                self._revised |= None in self._inputs or len(set(self._inputs)) > 1
+            inputs = _describe_inputs(named, self._past)
+            if model in self._inputs or held > self._cached:  # It shares KV with earlier steps.
+                first = self._inputs.get(model, next(iter(self._inputs.values()), inputs))
+                self._revised |= inputs is None or inputs != first
+            self._inputs.setdefault(model, inputs)
         sequence: Any = given[0] if given else named.get("input_ids")
         new = _length(step.get("inputs_embeds")) or _length(step.get("input_ids"))
         # A caller that knows about the cache may pass only the new tokens.

@@ -33,6 +33,7 @@ def test_hits_give_the_same_logits(tmp_path, name):
         "a_second_stage_that_revises_the_first_is_noticed",
         "a_generate_that_knows_about_the_cache_keeps_its_hits",
         "a_wrapped_generate_stores_its_response",
+        "a_model_that_delegates_to_its_language_model_keeps_its_hits",
         "built_in_models_with_unusual_caches_answer_rightly",
         pytest.param("a_compiled_model_gets_hits", marks=pytest.mark.long),
         pytest.param("a_wrapped_generate_compiles_nothing_more", marks=pytest.mark.long),

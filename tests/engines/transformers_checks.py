@@ -363,9 +363,11 @@ class Shifting(LlamaForCausalLM):
     """Its `forward` has two arguments of its own, and each of them changes the KV."""
 
     def forward(
-        self, input_ids, attention_mask=None, position_ids=None, shift=0.25, outputs=None, **named
+        self, input_ids, attention_mask=None, position_ids=None, shift=0, outputs=None, **named
     ):
-        shift = (shift or 0) + (outputs["shift"] if outputs else 0)
+        shift = (shift if isinstance(shift, int | float) else 0.25) + (
+            outputs["shift"] if outputs else 0
+        )
         named |= {"attention_mask": attention_mask, "position_ids": position_ids}
         return super().forward(inputs_embeds=self.model.embed_tokens(input_ids) + shift, **named)
 
@@ -378,7 +380,7 @@ def a_models_own_arguments_are_in_the_keys():
         for own in ({}, {"shift": 0.5}, {"shift": 1}, {"shift": None}, *nested):
             assert [answer(cache, model, ids, **own) for _ in range(2)] == [0, 96], own
         stock = {"repetition_penalty": 1.2, "logits_processor": [lambda _, scores: scores]}
-        assert answer(cache, model, ids, outputs=None, **stock) == 96
+        assert answer(cache, model, ids, **stock) == 96
 
         class Options:
             shift = 0.5
@@ -393,7 +395,12 @@ def a_models_own_arguments_are_in_the_keys():
 
 
 def a_models_own_generation_settings_are_in_the_keys():
-    class Configured(Shifting):
+    class OwnForward(Shifting):
+        def forward(self, input_ids, attention_mask=None, position_ids=None, **named):
+            named["shift"] = self.generation_config.level
+            return super().forward(input_ids, attention_mask, position_ids, **named)
+
+    class OwnGenerate(Shifting):
         def generate(self, *given, generation_config=None, **named):
             shift = (generation_config or self.generation_config).level
             return super().generate(*given, shift=shift, **named)
@@ -401,27 +408,41 @@ def a_models_own_generation_settings_are_in_the_keys():
     model, ids = make("llama"), prompt(100)
     with PrefixCache(model, dram="64MiB") as cache:
         assert answer(cache, model, ids) == 0
-        model.generation_config.level = 0
-        assert answer(cache, model, ids) == 96  # The stock `generate` ignores the setting.
-        model.__class__ = Configured
-        for model.generation_config.level in (0.5, 1):
+        model.generation_config.level = 0  # A built-in model ignores this, and any None.
+        assert answer(cache, model, ids, pixel_values=None) == 96
+        for kind, level in ((OwnForward, 0.5), (OwnForward, 1), (OwnGenerate, 2), (OwnGenerate, 3)):
+            model.__class__, model.generation_config.level = kind, level
             assert [answer(cache, model, ids) for _ in range(2)] == [0, 96]
-        own = {"generation_config": GenerationConfig(level=2)}
+        own = {"generation_config": GenerationConfig(level=4)}
         assert [answer(cache, model, ids, **own) for _ in range(2)] == [0, 96]
 
 
+def a_model_that_delegates_to_its_language_model_keeps_its_hits():
+    class Outer(LlamaForCausalLM):
+        def prepare_inputs_for_generation(self, input_ids, mode=None, **kwargs):
+            assert mode == "tiles"
+            return self.inner.prepare_inputs_for_generation(input_ids, **kwargs)
+
+    model, ids = make("llama"), prompt(100)
+    model.__class__, model.inner = Outer, make("llama")
+    model.generate = torch.no_grad()(model.generate)
+    with PrefixCache(model, dram="64MiB") as cache:
+        assert [answer(cache, model, ids, mode="tiles") for _ in range(2)] == [0, 96]
+
+
 def runs_with_different_inputs_are_noticed(address):
+    values = {"a number": 0.5, "None": None, "a zero tensor": torch.zeros(())}
+
     def inputs(ids, changed):
-        usual = {"attention_mask": torch.ones_like(ids), "shift": 0.0}
-        usual["outputs"] = {}
+        usual = {"attention_mask": torch.ones_like(ids), "outputs": {}}
         usual["position_ids"] = torch.arange(ids.shape[1])[None]
-        if changed == "shift":
-            usual[changed] = 0.5
+        if changed in values:
+            usual["shift"] = values[changed]
         elif changed:
             usual[changed][0, 50] = 0
         return usual
 
-    cases = [(None, "attention_mask"), (None, "position_ids"), (None, "shift")]
+    cases = [(None, changed) for changed in ("attention_mask", "position_ids", *values)]
     for case in [*cases, ("attention_mask", None), (None, None)]:
 
         class TwoRuns(Shifting):
@@ -436,7 +457,7 @@ def runs_with_different_inputs_are_noticed(address):
         class Mutating(Shifting):
             def generate(self, input_ids, past_key_values=None, shifts=shifts, **named):
                 past = DynamicCache() if past_key_values is None else past_key_values
-                named |= {"past_key_values": past, "shift": 0, "outputs": {"shift": shifts[0]}}
+                named |= {"past_key_values": past, "outputs": {"shift": shifts[0]}}
                 draft = super().generate(input_ids, **named)
                 named["outputs"]["shift"] = shifts[1]
                 if shifts[0]:  # The cache keeps no trace of the first run.
