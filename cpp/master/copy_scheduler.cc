@@ -481,6 +481,7 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
     if (block.kept) order_pins(source, block, replicas.holders);
     const auto fits = [&](const Member& other) {
       return can_pull_from(source, other) &&
+             (!block.needs_free_space || other.state.load.free_bytes > 0) &&
              std::ranges::count(block.passed_over_by, other.node.number) == 0;
     };
     for (; is_short && replicas.count < block.replicas; ++replicas.count) {
@@ -538,8 +539,8 @@ void CopyScheduler::note_at_source(const CopyOrders::Flight& flight, const wire:
   MemberCopies::Drain& drain = source->copies.drain;
   const bool of_drain = flight.blocks.front().reason == CopyReason::kDrain;
   const bool is_current = of_drain == source->drains();
-  uint64_t moved = done.copied;
-  if (is_current && !done.failed) moved = std::min(moved, requeue_passed_over(flight, *source));
+  const uint64_t moved =
+      is_current && !done.failed ? requeue_passed_over(flight, done.copied, *source) : done.copied;
   if (of_drain) {
     drain.copied |= done.copied > 0;
     drain.progress.moved += moved;
@@ -562,22 +563,26 @@ void CopyScheduler::note_at_source(const CopyOrders::Flight& flight, const wire:
 
 // A destination may have less room than it had reported, for example because its disk has failed.
 // It then passes over a block, or evicts it at once. This function queues such blocks for other
-// nodes, and returns how many of the order's blocks the destination does hold.
-uint64_t CopyScheduler::requeue_passed_over(const CopyOrders::Flight& flight, Member& source) {
+// nodes, and returns how many of the `copied` blocks the destination still holds.
+uint64_t CopyScheduler::requeue_passed_over(const CopyOrders::Flight& flight, uint64_t copied,
+                                            Member& source) {
   const Member& destination = *members_.find(flight.destination);
   const std::vector<Replicas> all = replicas_of(flight.blocks, &UnderReplicatedBlock::key);
-  uint64_t held = 0;
+  const auto held = static_cast<uint64_t>(
+      std::ranges::count_if(all, [&](const Replicas& each) { return each.has(destination); }));
+  // Full nodes evict at about the same age, so what one sound node has evicted, the next would too.
+  const bool is_too_old = held < copied && destination.state.disks_off == 0;
   for (size_t i = all.size(); i-- > 0;) {
     UnderReplicatedBlock block = flight.blocks[i];
     auto* const unused = std::ranges::find(block.passed_over_by, NodeNumber{0});
-    if (all[i].has(destination)) {
-      ++held;
-    } else if (all[i].count < block.replicas && unused != block.passed_over_by.end()) {
-      *unused = flight.destination;
-      source.copies.queue.blocks.push_front(block);
-    }
+    if (all[i].has(destination) || all[i].count >= block.replicas ||
+        unused == block.passed_over_by.end())
+      continue;
+    *unused = flight.destination;
+    block.needs_free_space |= is_too_old;
+    source.copies.queue.blocks.push_front(block);
   }
-  return held;
+  return std::min(held, copied);
 }
 
 // ---- hot blocks, and requests ------------------------------------------------------------------

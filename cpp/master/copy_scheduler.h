@@ -126,7 +126,7 @@ class CopyScheduler {
   void rescan_other_holders(std::span<const BlockKey> keys, NodeNumber source);
   void on_order_end(const CopyOrders::Flight& flight, const wire::OrderDone& done);
   void note_at_source(const CopyOrders::Flight& flight, const wire::OrderDone& done);
-  uint64_t requeue_passed_over(const CopyOrders::Flight& flight, Member& source);
+  uint64_t requeue_passed_over(const CopyOrders::Flight& flight, uint64_t copied, Member& source);
 
   // ---- replica_scans.cc
   void begin_scan(Member& member, uint32_t dry_run, bool settled, Nanos now);

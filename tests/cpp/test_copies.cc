@@ -194,6 +194,20 @@ TEST_CASE("a copy goes to another node if its destination has filled up since th
   CHECK(num_ordered == 3 * 5);
 }
 
+TEST_CASE("a copy that a full node evicts at once goes to no other full node") {
+  SmallCluster cluster(5);
+  for (const uint32_t at : {2, 3, 4}) cluster.flood(at, 1000 * at);
+  cluster.run(10 * kSecond);
+  cluster.put_pairs(5);
+  cluster.drain(0, 0);
+  for (int step = 0; cluster.num_ordered == 0; cluster.run(kMillisecond / 100))
+    REQUIRE(++step < 1'000'000);
+  for (const uint32_t at : {2, 3, 4}) cluster.flood(at, 1000 * at + 500);
+  cluster.run(10 * kSecond);
+  CHECK(cluster.num_ordered == 5);
+  CHECK(cluster.node(0).replication().drain().progress.moved == 0);
+}
+
 TEST_CASE("eviction is no reason to repair, but a use is") {
   SmallCluster cluster(3);
   cluster.put_pairs(10);
