@@ -22,6 +22,9 @@ class SmallCluster : public Cluster {
     run(4 * kSecond);
   }
   void run(Nanos time) { scheduler.run(time); }
+  void run_until_ordered() {  // It returns before the ordered copies have arrived.
+    for (int step = 0; num_ordered == 0; run(kMillisecond / 100)) REQUIRE(++step < 1'000'000);
+  }
   Node& node(size_t at) { return *nodes[at].process->node; }
   void put(size_t at, uint32_t block, uint8_t wanted, uint32_t value = 1,
            std::span<const std::string> name = {}) {
@@ -183,8 +186,7 @@ TEST_CASE("a copy goes to another node if its destination has filled up since th
     cluster.put_pairs(5);
     if (drains) cluster.drain(0, 0);
     if (!drains) cluster.nodes[0].process.reset();
-    for (int step = 0; cluster.num_ordered == 0; cluster.run(kMillisecond / 100))
-      REQUIRE(++step < 1'000'000);
+    cluster.run_until_ordered();
     cluster.flood(full, 100);
     cluster.run(10 * kSecond);
     for (uint32_t block = 0; block < 5; ++block) CHECK(cluster.replicas(block) == (drains ? 3 : 2));
@@ -195,17 +197,20 @@ TEST_CASE("a copy goes to another node if its destination has filled up since th
 }
 
 TEST_CASE("a copy that a full node evicts at once goes to no other full node") {
-  SmallCluster cluster(5);
-  for (const uint32_t at : {2, 3, 4}) cluster.flood(at, 1000 * at);
-  cluster.run(10 * kSecond);
-  cluster.put_pairs(5);
-  cluster.drain(0, 0);
-  for (int step = 0; cluster.num_ordered == 0; cluster.run(kMillisecond / 100))
-    REQUIRE(++step < 1'000'000);
-  for (const uint32_t at : {2, 3, 4}) cluster.flood(at, 1000 * at + 500);
-  cluster.run(10 * kSecond);
-  CHECK(cluster.num_ordered == 5);
-  CHECK(cluster.node(0).replication().drain().progress.moved == 0);
+  uint64_t num_moved = 0;
+  for (const size_t evicting : {2, 3}) {  // The master chooses one of these nodes at first.
+    SmallCluster cluster(4);
+    for (const uint32_t at : {2, 3}) cluster.flood(at, 1000 * at);
+    cluster.run(10 * kSecond);
+    cluster.put_pairs(5);
+    cluster.drain(0, 0);
+    cluster.run_until_ordered();
+    cluster.flood(evicting, 100);
+    cluster.run(10 * kSecond);
+    CHECK(cluster.num_ordered == 5);
+    num_moved += cluster.node(0).replication().drain().progress.moved;
+  }
+  CHECK(num_moved == 5);
 }
 
 TEST_CASE("eviction is no reason to repair, but a use is") {
