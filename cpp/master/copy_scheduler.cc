@@ -491,6 +491,7 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
       if (to == nullptr) break;
       orders_.add(source, *to, block);
       replicas.holders.push_back(to);
+      if (block.passed_over_by[0] != 0) break;  // This entry makes up for only one copy.
     }
   }
 }
@@ -576,7 +577,7 @@ uint64_t CopyScheduler::requeue_passed_over(const CopyOrders::Flight& flight, ui
     UnderReplicatedBlock block = flight.blocks[i];
     auto* const unused = std::ranges::find(block.passed_over_by, NodeNumber{0});
     if (all[i].has(destination) || all[i].count >= block.replicas ||
-        unused == block.passed_over_by.end())
+        unused == block.passed_over_by.end() || (is_too_old && block.needs_free_space))
       continue;
     *unused = flight.destination;
     block.needs_free_space |= is_too_old;
