@@ -278,8 +278,9 @@ class CopiesEnd {
     if (node.node->replication().drain().progress.stage == wire::DrainStage::kRunning)
       fail_({3, text_of("the drain of host ", node.host, " has not ended")});
   }
+  bool any_within(Nanos period) const { return last_copy_.first > cluster_.now() - period; }
   void at_the_end(Nanos idle_for) const {
-    if (last_copy_.first > cluster_.now() - idle_for)
+    if (any_within(idle_for))
       fail_({3, "copies go on without faults or traffic", last_copy_.second});
   }
 

@@ -414,6 +414,8 @@ class Scenario {
     scheduler_.sleep(15 * kSecond);
     paused_ = true;
     scheduler_.sleep(5 * kSecond);
+    // Room that stays free resumes a repair, and the master learns of each copy one report later.
+    for (int i = 0; i < 10 && copies_.any_within(kSecond); ++i) scheduler_.sleep(kSecond);
     std::set<uint32_t> in_use;
     for (uint32_t i = 0; i < kChainsInUse * kChainBlocks; ++i) in_use.insert(kFirstInUse + i);
     replicas_real_.when_calm(in_use, by_age_, away);
