@@ -367,6 +367,7 @@ void CopyScheduler::take_accesses(Member& member, const wire::CopyDelta& delta,
                           under_replicated_.contains(block.key.bytes);
     wanted.push_back({block.key, block.bytes, *repairs_at - block.age, block.replicas,
                       was_lost ? CopyReason::kRepair : CopyReason::kRequest});
+    wanted.back().was_used = true;
   }
   std::deque<UnderReplicatedBlock>& queue = copies.queue.blocks;
   // A large repair must not crowd recently used blocks out of the queue. The queue's limit
@@ -579,6 +580,13 @@ uint64_t CopyScheduler::requeue_passed_over(const CopyOrders::Flight& flight, ui
     if (all[i].has(destination) || all[i].count >= block.replicas ||
         unused == block.passed_over_by.end() || (is_too_old && block.needs_free_space))
       continue;
+    if (block.was_used) {
+      // Each use starts with a try of its own, so all uses of a block share the further tries.
+      const auto at = under_replicated_.find(block.key.bytes);
+      if (at == under_replicated_.end() || at->second.retries == block.passed_over_by.size())
+        continue;
+      ++at->second.retries;
+    }
     *unused = flight.destination;
     block.needs_free_space |= is_too_old;
     source.copies.queue.blocks.push_front(block);

@@ -93,6 +93,7 @@ class CopyScheduler {
     NodeNumber owner = 0;
     uint8_t replicas = 0;
     bool is_skipped = false;  // It is true if the block is too old for the nodes that lack it.
+    uint8_t retries = 0;      // It counts the refused copies that were tried again for a use.
   };
 
   // ---- copy_scheduler.cc

@@ -45,6 +45,7 @@ struct UnderReplicatedBlock {
   wire::CopyReason reason{};
   uint8_t failures = 0;
   bool kept = false;              // It is true if the source's replica has a persistent pin.
+  bool was_used = false;          // It is true if a use of the block has asked for this copy.
   bool needs_free_space = false;  // It is true if a full node would evict the block at once.
   // These nodes were told to copy the block, but did not keep it. Unused entries are zero.
   std::array<NodeNumber, 3> passed_over_by{};

@@ -225,6 +225,22 @@ TEST_CASE("eviction is no reason to repair, but a use is") {
   CHECK(cluster.arrived == std::vector{0U});
 }
 
+TEST_CASE("the uses of a block that no node keeps share three further tries") {
+  SmallCluster cluster(6);
+  for (uint32_t at = 1; at < 6; ++at) {
+    Blocks& blocks = cluster.node(at).blocks();
+    const Namespace& space = *blocks.namespaces.open(std::string(kKeyBytes, 'n'));
+    for (uint32_t block = 1000 * at; block < 1000 * at + kSlots; ++block) {
+      cluster.put(at, block, 1);
+      REQUIRE(blocks.table.pin(key_of(block), space));
+    }
+  }
+  cluster.run(100 * kSecond);
+  for (int use = 0; use < 5; ++use, cluster.run(30 * kSecond)) cluster.put(0, 0, 2);
+  CHECK(cluster.replicas(0) == 1);
+  CHECK(cluster.num_ordered == 5 + 3);
+}
+
 TEST_CASE("the blocks that a node drops as stale are repaired") {
   SmallCluster cluster(2);
   cluster.put_pairs(3);

@@ -414,7 +414,7 @@ class Scenario {
     scheduler_.sleep(15 * kSecond);
     paused_ = true;
     scheduler_.sleep(5 * kSecond);
-    // Room that stays free resumes a repair, and the master learns of each copy one report later.
+    // A repair may still be running, so the checks wait for one second without copies.
     for (int i = 0; i < 10 && copies_.any_within(kSecond); ++i) scheduler_.sleep(kSecond);
     std::set<uint32_t> in_use;
     for (uint32_t i = 0; i < kChainsInUse * kChainBlocks; ++i) in_use.insert(kFirstInUse + i);
