@@ -67,7 +67,10 @@ void Curve::add(std::span<const BlockKey> keys, size_t hits, uint64_t seed, Nano
 
 void Curve::enqueue(wire::SampledMatch match) {
   // If the queue is full, drop this sample. The next step() then lowers the sampling rate.
-  if (stopped_ || num_waiting_ >= wire::kSamplesMax) return;
+  if (stopped_ || num_waiting_ >= wire::kSamplesMax) {
+    num_dropped_ += match.blocks;
+    return;
+  }
   try {
     if (!thread_.joinable()) thread_ = std::thread([this] { run(); });
   } catch (const std::system_error&) {
@@ -138,7 +141,7 @@ void Curve::run() {
     for (const auto& [time, match] : waiting_) num_waiting_ += match.keys.size();
     for (const wire::SampledMatch& match : arrived_) num_waiting_ += match.keys.size();
     wake_.wait_for(lock, kStep, [&] { return stopped_; });
-    wake_.wait(lock, [&] { return stopped_ || num_waiting_ > 0; });
+    wake_.wait(lock, [&] { return stopped_ || num_waiting_ > 0 || num_dropped_ > 0; });
   }
 }
 
@@ -147,12 +150,13 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   eviction_records_.fit(size.blocks);
   std::unique_lock lock(mutex_);
   const auto bytes_before = static_cast<double>(published_.dram_bytes + published_.ssd_bytes);
+  const uint64_t dropped = std::exchange(num_dropped_, 0);
   lock.unlock();
   // Reset the statistics if the store's capacity has changed, for example because a node joined.
   const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
   if (std::abs(bytes - bytes_before) > bytes / 8) {
     for (const auto& shadow : shadows_) shadow->misses = 0;
-    asked_ = really_missed_ = window_ = idle_ = 0;
+    asked_ = really_missed_ = dropped_ = window_ = idle_ = 0;
   }
   // DRAM and SSD may use different eviction policies, so simulate the policy of the larger tier.
   // The SSD supports only LRU (`by_age`) and the adaptive policy.
@@ -187,6 +191,7 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   const Nanos due = now - (overloaded ? 0 : shared_ ? kSharedDelay : kDelay);
   for (; !waiting_.empty() && waiting_.begin()->first <= due; waiting_.erase(waiting_.begin()))
     replay(waiting_.begin()->second);
+  dropped_ += static_cast<double>(dropped);
   publish(size, now);
 }
 
@@ -195,7 +200,7 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
   while (shadows_.size() < kFactors.size())
     shadows_.push_back(std::unique_ptr<Shadow>(new Shadow{PolicyCache(policy, kHeldMax)}));
   policy_ = policy;
-  asked_ = really_missed_ = window_ = idle_ = 0;
+  asked_ = really_missed_ = dropped_ = window_ = idle_ = 0;
   began_ = decayed_at_ = now;
   put_bytes_before_ = size.put_bytes;
   evicted_before_ = eviction_records_.num_evicted();
@@ -332,7 +337,7 @@ void Curve::publish(const Holdings::Size& size, Nanos now) {
                         name_of(policy_),
                         {},
                         static_cast<uint64_t>(capacity_),
-                        static_cast<uint64_t>(std::round(asked_)),
+                        static_cast<uint64_t>(std::round(asked_ + dropped_)),
                         static_cast<int64_t>(window_),
                         static_cast<uint8_t>(shift_.load())};
   curve.idle = static_cast<int64_t>(idle_);
@@ -351,6 +356,7 @@ void Curve::publish(const Holdings::Size& size, Nanos now) {
   for (const auto& shadow : shadows_) shadow->misses *= keep;
   asked_ *= keep;
   really_missed_ *= keep;
+  dropped_ *= keep;
   const std::lock_guard lock(mutex_);
   published_ = std::move(curve);
 }

@@ -87,6 +87,7 @@ class Curve {
   // mutex_ guards the fields below.
   std::vector<wire::SampledMatch> arrived_, outbox_;
   size_t num_waiting_ = 0, num_in_outbox_ = 0;  // These fields count keys, not lookups.
+  uint64_t num_dropped_ = 0;  // It counts the blocks of the lookups that found the queue full.
   // Another master can ask this one to sample only 1 in 2^s keys. proposed_until_[s] is the time at
   // which that request expires.
   std::array<Nanos, kShiftMax + 1> proposed_until_{};
@@ -108,6 +109,8 @@ class Curve {
   // asked_ and really_missed_ count the blocks that clients requested and missed. window_ and idle_
   // are the elapsed and idle time in nanoseconds. All four decay exponentially.
   double asked_ = 0, really_missed_ = 0, window_ = 0, idle_ = 0;
+  // dropped_ is num_dropped_ with the same decay. It counts as traffic, but not for the hit ratios.
+  double dropped_ = 0;
   bool full_ = false;
   Nanos began_ = 0, decayed_at_ = 0, shift_raised_at_ = 0;
   uint64_t put_bytes_before_ = 0, evicted_before_ = 0;

@@ -42,9 +42,9 @@ def chats(count, seed, requests):
     ]
 
 
-def curve_after(store, trace, counted=0.97):
+def curve_after(store, trace):
     blocks = sum(len(request.hash_ids) for request in trace)
-    until(lambda: store.demand().curve.blocks >= counted * blocks, 30)
+    until(lambda: store.demand().curve.blocks >= 0.97 * blocks, 30)
     time.sleep(2)  # The curve holds each request back for up to 1.5 s, to put them in order.
     return store.demand().curve
 
@@ -387,8 +387,7 @@ def test_the_curve_beside_real_clusters_of_half_and_twice_the_size(
             stores = [pool.enter_context(store) for store in stores]
             # Keep puts small, as the adaptive policy falls back to LRU if they exceed free space.
             ratio = hit_ratio(InTurn(stores), trace, 1e6, step=64 if policy == "lru" else 12)
-            # A fast replay overflows the curve's queue, which drops lookups until it samples less.
-            return ratio, curve_after(stores[0], trace, counted=0.85)
+            return ratio, curve_after(stores[0], trace)
 
     real = {factor: replay(factor, 1)[0] for factor in (0.5, 2)}
     errors = []
