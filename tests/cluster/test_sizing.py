@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 from footprint import CHAIN_BLOCKS, fill, heap_bytes, peak_heap_bytes, tiny_spec
-from nodes import MIB, Holder, NodeProcess
+from nodes import MIB, Holder, NodeProcess, until
 from pool import Pool
 
 import kvstore
@@ -48,6 +48,8 @@ def test_a_pool_and_its_manifest_cost_what_the_formula_says(tmp_path, policy):
     ):
         with kvstore.connect(node.address, spec, timeout_s=30) as store:
             fill(store, range(10))
+            # The hit-ratio curve allocates some MiB once, when it simulates the first lookups.
+            until(lambda: store.demand().curve.blocks > 9 * CHAIN_BLOCKS)
             before = heap_bytes(node)
             fill(store, range(10, 10 + chains))
             table = heap_bytes(node) - before + SLOT_HEADER_BYTES * chains * CHAIN_BLOCKS
@@ -56,9 +58,10 @@ def test_a_pool_and_its_manifest_cost_what_the_formula_says(tmp_path, policy):
         [manifest] = [file.stat().st_size for file in files if is_manifest(file)]
     shape, held = shape_of(spec), chains * CHAIN_BLOCKS * spec.block_bytes
     plan = sizing.PLAN_BLOCK_BYTES * chains * CHAIN_BLOCKS if policy == "adaptive" else 0
-    assert_covers(sizing.dram_bookkeeping_bytes(shape, held, kept=False) + plan, table, 2 * MIB)
+    rounding = 4 * MIB  # The heap grows in steps of 2 MiB, in more than one malloc arena.
+    assert_covers(sizing.dram_bookkeeping_bytes(shape, held, kept=False) + plan, table, rounding)
     both = table + manifest * chains // (10 + chains)
-    assert_covers(sizing.dram_bookkeeping_bytes(shape, held) + plan, both, 2 * MIB)
+    assert_covers(sizing.dram_bookkeeping_bytes(shape, held) + plan, both, rounding)
 
 
 @pytest.mark.slow
