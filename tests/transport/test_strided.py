@@ -2,6 +2,7 @@
 
 import ctypes
 import re
+from contextlib import contextmanager
 from dataclasses import replace
 
 import numpy as np
@@ -163,24 +164,27 @@ def test_blocks_on_ssd(tmp_path, transport):
     tier = {"dram": 8 * MIB, "ssd": tmp_path / "ssd", "ssd_capacity": 256 * MIB}
     tier["ssd"].mkdir()
 
-    def use(store):
-        keys, stored = put(store, 8)
-        for strided in (ON_PARTS, CUTS_PARTS):
-            for name in names(200, str(strided)):
-                assert store.put([name], stored[:1].view(np.float16)).ok
-            read_before = store.usage().ssd_read_bytes
-            check(store, keys, stored, strided)
-            assert store.usage().ssd_read_bytes > read_before
+    @contextmanager
+    def started():
+        if transport == "local":
+            with kvstore.open(SPEC, timeout_s=CALL_TIMEOUT_S, **tier) as store:
+                yield store
+        else:
+            with (
+                NodeProcess(tmp_path, **tier) as node,
+                connected(node, SPEC, transport=transport) as store,
+            ):
+                yield store
 
-    if transport == "local":
-        with kvstore.open(SPEC, timeout_s=CALL_TIMEOUT_S, **tier) as store:
-            use(store)
-    else:
-        with (
-            NodeProcess(tmp_path, **tier) as node,
-            connected(node, SPEC, transport=transport) as store,
-        ):
-            use(store)
+    # An evicted block may still be in a write buffer. After a restart it is only on the disk.
+    with started() as store:
+        keys, stored = put(store, 8)
+    for strided in (ON_PARTS, CUTS_PARTS):
+        with started() as store:
+            for name in names(100, str(strided)):  # The get must make room in a full pool.
+                assert store.put([name], stored[:1].view(np.float16)).ok
+            check(store, keys, stored, strided)
+            assert store.usage().ssd_read_bytes >= stored.size
 
 
 @pytest.mark.parametrize("transport", ["auto", "tcp"])
