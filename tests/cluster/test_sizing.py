@@ -58,7 +58,7 @@ def test_a_pool_and_its_manifest_cost_what_the_formula_says(tmp_path, policy):
         [manifest] = [file.stat().st_size for file in files if is_manifest(file)]
     shape, held = shape_of(spec), chains * CHAIN_BLOCKS * spec.block_bytes
     plan = sizing.PLAN_BLOCK_BYTES * chains * CHAIN_BLOCKS if policy == "adaptive" else 0
-    rounding = 4 * MIB  # The heap grows in steps of 2 MiB, in more than one malloc arena.
+    rounding = 4 * MIB  # The measured heap varies between runs, in steps of about 2 MiB.
     assert_covers(sizing.dram_bookkeeping_bytes(shape, held, kept=False) + plan, table, rounding)
     both = table + manifest * chains // (10 + chains)
     assert_covers(sizing.dram_bookkeeping_bytes(shape, held) + plan, both, rounding)
