@@ -126,9 +126,11 @@ FILLS_GAPS = """
 import itertools, sys, kvstore
 from ssd_blocks import SPEC, names, put
 used, removed = names(150), names(150, 500)
-with kvstore.open(SPEC, dram="4MiB", ssd=sys.argv[1], ssd_capacity="32MiB", timeout_s=60) as store:
+options = {"dram": "4MiB", "ssd": sys.argv[1], "ssd_capacity": "32MiB", "timeout_s": 60}
+with kvstore.open(SPEC, **options) as store:  # The close waits until these blocks are on the disk.
     for three in zip(used, removed, names(150, 1000)):
         put(store, three)
+with kvstore.open(SPEC, **options) as store:
     for turn in itertools.count():
         store.touch(used + removed)
         put(store, names(8, 2000 + 8 * turn))
@@ -156,7 +158,6 @@ def test_a_kill_while_gaps_are_filled_spares_what_stays_and_undoes_no_removal(
         assert not store.exists(removed).any()
         listed = [entry.text for entry in store.list()]
         assert held(store, listed) == listed  # The journal lists no block that was overwritten.
-        # Check only the first blocks, because the last ones never left DRAM.
-        assert store.exists(names(120)).all()
+        assert store.exists(names(150)).all()
         assert len(listed) * BLOCK >= 23 * MIB
         store.audit()

@@ -314,10 +314,15 @@ def test_what_was_just_put_can_be_read(head):
 
 
 def test_a_put_gives_its_grace_to_a_head_on_the_ssd(tmp_path):
+    def is_written():  # A region has 1 MiB, and one may be open.
+        usage = store.usage()
+        return usage.ssd_admitted_bytes - usage.ssd_written_bytes < 1 << 20
+
     with open_store(ssd=tmp_path, ssd_capacity="16MiB") as store:
         chains = [prompt(number, 200) for number in range(40)]
         for keys in chains:
             assert store.put(keys[:100], blocks_of(keys[:100])).ok
+            until(is_written)  # The SSD tier evicts nothing from a region that it still writes.
         for number in range(40, 60):
             serve(store, prompt(number, 100), step=100)
         assert store.settle()
