@@ -22,6 +22,9 @@ constexpr size_t kRecheckKeys = 16384, kRecheckStepKeys = 256;
 constexpr int kUsualReplicasMax = 3;
 // A drain fails after this many failed copies of the same block.
 constexpr uint8_t kDrainFailuresMax = 6;
+// After this many, the block avoids the nodes at which copies have failed. One failure is too
+// little to give up the best node, which may be the only one on a host without a replica.
+constexpr uint8_t kFailuresBeforeDetour = 2;
 // A repair resumes when a node's free space has grown by 1/64 of its pool.
 constexpr uint64_t kNewRoomDivisor = 64;
 
@@ -485,9 +488,16 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
              (!block.needs_free_space || other.state.load.free_bytes > 0) &&
              std::ranges::count(block.passed_over_by, other.node.number) == 0;
     };
+    const auto fits_and_has_not_failed = [&](const Member& other) {
+      return fits(other) && !source.copies.drain.failed_at.contains(other.node.number);
+    };
+    const auto choose = [&](const auto& filter) {
+      return chooser.choose(block.key, block.bytes, now - block.used_at, replicas.holders, filter);
+    };
     for (; is_short && replicas.count < block.replicas; ++replicas.count) {
-      Member* const to =
-          chooser.choose(block.key, block.bytes, now - block.used_at, replicas.holders, fits);
+      Member* to =
+          block.failures >= kFailuresBeforeDetour ? choose(fits_and_has_not_failed) : nullptr;
+      if (to == nullptr) to = choose(fits);
       set_skipped(block.key, to == nullptr && has_destination(source, replicas.holders));
       if (to == nullptr) break;
       orders_.add(source, *to, block);
@@ -551,10 +561,13 @@ void CopyScheduler::note_at_source(const CopyOrders::Flight& flight, const wire:
   if (!done.failed && queue.failed.empty()) queue.backoff = 0;
   if (!done.failed || !is_current) return;
   ++queue.num_failures;
+  const bool is_first_there = of_drain && drain.failed_at.insert(flight.destination).second;
   const std::unordered_set<BlockKey, HashKey> arrived(done.arrived.begin(), done.arrived.end());
   for (UnderReplicatedBlock block : flight.blocks) {
     if (arrived.contains(block.key)) continue;
-    if (of_drain && ++block.failures == kDrainFailuresMax) {
+    // Any number of nodes may lack the room for a pin, so a node's first refusal is not counted.
+    const bool counts = of_drain && !(block.kept && is_first_there);
+    if (counts && ++block.failures == kDrainFailuresMax) {
       drain.failed = true;
       drain.pin_failed |= block.kept;
     } else if (block.replicas > 0) {

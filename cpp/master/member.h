@@ -125,7 +125,8 @@ struct MemberCopies {
     // `copied` is true if the drain's latest round copied at least one block. `failed` is true if
     // the drain gave up on a block after repeated failures.
     bool copied = false, failed = false;
-    bool pin_failed = false;  // It is true if the latest round gave up on a pinned block.
+    bool pin_failed = false;           // It is true if the latest round gave up on a pinned block.
+    std::set<NodeNumber> failed_at{};  // A copy to each of these nodes has failed.
     wire::DrainProgress progress{};
   } drain;
 };

@@ -106,6 +106,19 @@ def test_a_drain_fails_while_the_pin_fraction_refuses_a_pin(cluster, has_the_blo
     assert pinned == (2 if has_the_blocks else 3) * CHAIN_BLOCKS
 
 
+def test_a_drain_takes_a_pin_to_a_full_node_if_an_empty_one_refuses_it(cluster):
+    leaving, full = cluster.node("a"), cluster.node("b")
+    cluster.node("c", pin_fraction=0.001)
+    filler, store = cluster.store(full.address), cluster.store(leaving.address)
+    for chain in range(100, 140):
+        put(filler, chain)
+    put(store, 1)
+    assert store.pin(keys_of(store, 1), keep=True) == CHAIN_BLOCKS
+    catch_up(cluster)
+    assert cluster.run("drain", leaving.address).returncode == 0
+    assert pinned_at(cluster, full) == CHAIN_BLOCKS
+
+
 def test_a_drain_hands_the_pin_to_a_node_with_other_bytes_on_its_ssd(cluster):
     leaving, staying = cluster.node("a"), cluster.node("b", ssd=True)
     store = cluster.store(leaving.address)

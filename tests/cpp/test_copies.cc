@@ -374,6 +374,33 @@ TEST_CASE("a drain moves what is short elsewhere, and says when there is no dest
   CHECK(cluster.drain(1, 2 * kSecond).stage == wire::DrainStage::kNoDestination);
 }
 
+TEST_CASE("a drain turns to a full node if the copies to those with free space keep failing") {
+  for (const bool is_kept : {false, true}) {
+    for (const bool has_way : {false, true}) {
+      CAPTURE(is_kept);
+      CAPTURE(has_way);
+      SmallCluster cluster(is_kept ? 10 : 4);  // A pinned block is offered to every node.
+      cluster.flood(1, 100);
+      cluster.run(10 * kSecond);
+      for (size_t other = has_way ? 2 : 1; other < cluster.nodes.size(); ++other)
+        cluster.network.cut[{cluster.nodes[0].host, cluster.nodes[other].host}] = kNever;
+      cluster.put(0, 0, 1);
+      Blocks& blocks = cluster.node(0).blocks();
+      const auto space = blocks.namespaces.open(std::string(kKeyBytes, 'n'));
+      if (is_kept) REQUIRE(blocks.table.keep(key_of(0), *space, true));
+      cluster.run(kSecond);
+      wire::DrainProgress progress = cluster.drain(0, 0);
+      for (int step = 0; progress.stage == wire::DrainStage::kRunning; cluster.run(kSecond / 10)) {
+        REQUIRE(++step < 3000);
+        progress = cluster.node(0).replication().drain().progress;
+      }
+      CHECK(progress.stage == (has_way ? wire::DrainStage::kDone : wire::DrainStage::kFailed));
+      CHECK(cluster.replicas(0) == (has_way ? 2 : 1));
+      CHECK(cluster.num_ordered <= cluster.nodes.size() + 6);
+    }
+  }
+}
+
 TEST_CASE("what a drained node leaves short is counted, and repaired once a node joins") {
   SmallCluster cluster(2);
   cluster.put_pairs(5);
