@@ -27,7 +27,7 @@ void CopyOrders::add(Member& source, Member& destination, const UnderReplicatedB
   Flight& flight = flights_.at(open->id);
   flight.blocks.push_back(block);
   flight.bytes += block.bytes;
-  coming_.emplace(block.key, std::pair(destination.node.number, block.kept));
+  coming_.emplace(block.key, Coming{flight.source, flight.destination, block.reason, block.kept});
   destination.orders.keys_in += 1;
   destination.orders.bytes_in += block.bytes;
   source.orders.keys_out += 1;
@@ -43,7 +43,7 @@ void CopyOrders::on_done(Member& destination, const wire::OrderDone& done) {
   for (const UnderReplicatedBlock& block : flight.blocks) {
     const auto [first, end] = coming_.equal_range(block.key);
     coming_.erase(std::find_if(first, end, [&](const auto& each) {
-      return each.second == std::pair(flight.destination, block.kept);
+      return each.second == Coming{flight.source, flight.destination, block.reason, block.kept};
     }));
   }
   destination.orders.keys_in -= flight.blocks.size();
@@ -66,7 +66,7 @@ void CopyOrders::fail_all_to(Member& destination) {
 std::vector<Member*> CopyOrders::destinations_of(const BlockKey& key) const {
   std::vector<Member*> all;
   for (auto [at, end] = coming_.equal_range(key); at != end; ++at) {
-    if (Member* const member = members_.find(at->second.first)) all.push_back(member);
+    if (Member* const member = members_.find(at->second.destination)) all.push_back(member);
   }
   return all;
 }
@@ -74,7 +74,15 @@ std::vector<Member*> CopyOrders::destinations_of(const BlockKey& key) const {
 bool CopyOrders::is_pin_coming(const BlockKey& key, const Member& destination) const {
   const auto [first, end] = coming_.equal_range(key);
   return std::any_of(first, end, [&](const auto& each) {
-    return each.second == std::pair(destination.node.number, true);
+    return each.second.destination == destination.node.number && each.second.brings_pin;
+  });
+}
+
+bool CopyOrders::is_coming_outside_drain(const BlockKey& key, const Member& source) const {
+  const auto [first, end] = coming_.equal_range(key);
+  return std::any_of(first, end, [&](const auto& each) {
+    return each.second.source != source.node.number ||
+           each.second.reason != wire::CopyReason::kDrain;
   });
 }
 

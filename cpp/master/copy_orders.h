@@ -27,13 +27,21 @@ class CopyOrders {
   bool empty() const { return flights_.empty(); }
   std::vector<Member*> destinations_of(const BlockKey& key) const;
   bool is_pin_coming(const BlockKey& key, const Member& destination) const;
+  // Returns whether a copy of the block is on its way that the drain of `source` has not ordered.
+  bool is_coming_outside_drain(const BlockKey& key, const Member& source) const;
 
  private:
+  struct Coming {
+    NodeNumber source = 0, destination = 0;
+    wire::CopyReason reason{};
+    bool brings_pin = false;
+    bool operator==(const Coming&) const = default;
+  };
+
   const Members& members_;
   const OnEnd on_end_;
   std::map<uint64_t, Flight> flights_;  // The key is the order's id.
-  // Each value is a destination, and whether the copy brings a persistent pin.
-  std::unordered_multimap<BlockKey, std::pair<NodeNumber, bool>, HashKey> coming_;
+  std::unordered_multimap<BlockKey, Coming, HashKey> coming_;
   uint64_t next_order_ = 1;
 };
 

@@ -22,8 +22,8 @@ constexpr size_t kRecheckKeys = 16384, kRecheckStepKeys = 256;
 constexpr int kUsualReplicasMax = 3;
 // A drain fails after this many failed copies of the same block.
 constexpr uint8_t kDrainFailuresMax = 6;
-// After this many, the block avoids the nodes at which copies have failed. One failure is too
-// little to give up the best node, which may be the only one on a host without a replica.
+// After this many, a pinned block avoids the nodes that have failed to take a pin. One failure is
+// no reason to give up the best node, which may be the only one on a host without a replica.
 constexpr uint8_t kFailuresBeforeDetour = 2;
 // A repair resumes when a node's free space has grown by 1/64 of its pool.
 constexpr uint64_t kNewRoomDivisor = 64;
@@ -474,10 +474,12 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
     if (block.kept && block.reason == CopyReason::kDrain && !replicas.can_take_pin())
       replicas.count = std::min(replicas.count, size_t{block.replicas} - 1);
     const bool is_short = count_under_replicated(source, block, replicas);
+    // A copy that is on its way may still fail. A drain hears of that only if it has ordered the
+    // copy itself, so it must wait for the result of any other.
+    if (is_short && block.reason == CopyReason::kDrain &&
+        orders_.is_coming_outside_drain(block.key, source))
+      return;
     for (Member* const coming : orders_.destinations_of(block.key)) {
-      // The block is already being copied to another node. That copy may still fail, so a drain
-      // must wait for its result.
-      if (is_short && block.reason == CopyReason::kDrain) return;
       if (replicas.has(*coming)) continue;
       ++replicas.count;
       replicas.holders.push_back(coming);
@@ -488,6 +490,9 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
              (!block.needs_free_space || other.state.load.free_bytes > 0) &&
              std::ranges::count(block.passed_over_by, other.node.number) == 0;
     };
+    // A block that has only one try left gives it to the best node.
+    const bool takes_detour =
+        block.kept && block.failures >= kFailuresBeforeDetour && block.passed_over_by.back() == 0;
     const auto fits_and_has_not_failed = [&](const Member& other) {
       return fits(other) && !source.copies.drain.failed_at.contains(other.node.number);
     };
@@ -495,8 +500,7 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
       return chooser.choose(block.key, block.bytes, now - block.used_at, replicas.holders, filter);
     };
     for (; is_short && replicas.count < block.replicas; ++replicas.count) {
-      Member* to =
-          block.failures >= kFailuresBeforeDetour ? choose(fits_and_has_not_failed) : nullptr;
+      Member* to = takes_detour ? choose(fits_and_has_not_failed) : nullptr;
       if (to == nullptr) to = choose(fits);
       set_skipped(block.key, to == nullptr && has_destination(source, replicas.holders));
       if (to == nullptr) break;
@@ -561,13 +565,13 @@ void CopyScheduler::note_at_source(const CopyOrders::Flight& flight, const wire:
   if (!done.failed && queue.failed.empty()) queue.backoff = 0;
   if (!done.failed || !is_current) return;
   ++queue.num_failures;
-  const bool is_first_there = of_drain && drain.failed_at.insert(flight.destination).second;
+  // Any number of nodes may lack the room for a pin, so a node's first refusal is not counted.
+  const bool is_first_refusal =
+      of_drain && flight.blocks.front().kept && drain.failed_at.insert(flight.destination).second;
   const std::unordered_set<BlockKey, HashKey> arrived(done.arrived.begin(), done.arrived.end());
   for (UnderReplicatedBlock block : flight.blocks) {
     if (arrived.contains(block.key)) continue;
-    // Any number of nodes may lack the room for a pin, so a node's first refusal is not counted.
-    const bool counts = of_drain && !(block.kept && is_first_there);
-    if (counts && ++block.failures == kDrainFailuresMax) {
+    if (of_drain && !is_first_refusal && ++block.failures == kDrainFailuresMax) {
       drain.failed = true;
       drain.pin_failed |= block.kept;
     } else if (block.replicas > 0) {

@@ -126,7 +126,7 @@ struct MemberCopies {
     // the drain gave up on a block after repeated failures.
     bool copied = false, failed = false;
     bool pin_failed = false;           // It is true if the latest round gave up on a pinned block.
-    std::set<NodeNumber> failed_at{};  // A copy to each of these nodes has failed.
+    std::set<NodeNumber> failed_at{};  // Each of these nodes has failed to take a pinned block.
     wire::DrainProgress progress{};
   } drain;
 };

@@ -58,7 +58,7 @@ def test_blocks_come_move_and_go_with_their_node(tmp_path):
         store.settle()
         until(lambda: set(listener.listed()) == held(store, range(60)))
         assert (listener.tiers[59, 0], listener.tiers[45, 0]) == (DRAM, SSD)
-        assert len(listener.chains()) < 50
+        assert len(listener.chains() & set(range(20))) <= 2  # A slow write can save its region.
 
         assert store.prefetch(keys_of(store, 45)) == CHAIN_BLOCKS
         assert listener.listed()[45, 0] == DRAM

@@ -56,6 +56,20 @@ class SmallCluster : public Cluster {
     run(time);
     return node(at).replication().drain().progress;
   }
+  wire::DrainStage drain_to_end(size_t at) {
+    drain(at, 0);
+    for (int step = 0;; run(kSecond / 10)) {
+      const wire::DrainStage stage = node(at).replication().drain().progress.stage;
+      if (stage != wire::DrainStage::kRunning) return stage;
+      REQUIRE(++step < 3000);
+    }
+  }
+  void cut(size_t one, size_t other) { network.cut[{nodes[one].host, nodes[other].host}] = kNever; }
+  void keep(size_t at, uint32_t block) {
+    Blocks& blocks = node(at).blocks();
+    const auto space = blocks.namespaces.open(std::string(kKeyBytes, 'n'));
+    REQUIRE(blocks.table.keep(key_of(block), *space, true));
+  }
 
   std::vector<uint32_t> arrived;  // Lists the copied blocks in order of arrival.
 };
@@ -374,30 +388,26 @@ TEST_CASE("a drain moves what is short elsewhere, and says when there is no dest
   CHECK(cluster.drain(1, 2 * kSecond).stage == wire::DrainStage::kNoDestination);
 }
 
-TEST_CASE("a drain turns to a full node if the copies to those with free space keep failing") {
+TEST_CASE("a drain takes a pin to a full node if the copies to all others keep failing") {
+  SmallCluster cluster(10);
+  cluster.flood(1, 100);
+  cluster.run(10 * kSecond);
+  for (size_t other = 2; other < 10; ++other) cluster.cut(0, other);
+  cluster.put(0, 0, 1);
+  cluster.keep(0, 0);
+  CHECK(cluster.drain_to_end(0) == wire::DrainStage::kDone);
+  CHECK(cluster.replicas(0) == 2);
+}
+
+TEST_CASE("a drain whose copies all fail ends after a few orders for each replica") {
   for (const bool is_kept : {false, true}) {
-    for (const bool has_way : {false, true}) {
-      CAPTURE(is_kept);
-      CAPTURE(has_way);
-      SmallCluster cluster(is_kept ? 10 : 4);  // A pinned block is offered to every node.
-      cluster.flood(1, 100);
-      cluster.run(10 * kSecond);
-      for (size_t other = has_way ? 2 : 1; other < cluster.nodes.size(); ++other)
-        cluster.network.cut[{cluster.nodes[0].host, cluster.nodes[other].host}] = kNever;
-      cluster.put(0, 0, 1);
-      Blocks& blocks = cluster.node(0).blocks();
-      const auto space = blocks.namespaces.open(std::string(kKeyBytes, 'n'));
-      if (is_kept) REQUIRE(blocks.table.keep(key_of(0), *space, true));
-      cluster.run(kSecond);
-      wire::DrainProgress progress = cluster.drain(0, 0);
-      for (int step = 0; progress.stage == wire::DrainStage::kRunning; cluster.run(kSecond / 10)) {
-        REQUIRE(++step < 3000);
-        progress = cluster.node(0).replication().drain().progress;
-      }
-      CHECK(progress.stage == (has_way ? wire::DrainStage::kDone : wire::DrainStage::kFailed));
-      CHECK(cluster.replicas(0) == (has_way ? 2 : 1));
-      CHECK(cluster.num_ordered <= cluster.nodes.size() + 6);
-    }
+    CAPTURE(is_kept);
+    SmallCluster cluster(5);
+    for (size_t other = 1; other < 5; ++other) cluster.cut(0, other);
+    cluster.put(0, 0, 3);
+    if (is_kept) cluster.keep(0, 0);
+    CHECK(cluster.drain_to_end(0) == wire::DrainStage::kFailed);
+    CHECK(cluster.num_ordered < 40);
   }
 }
 
