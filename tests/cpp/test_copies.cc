@@ -46,6 +46,14 @@ class SmallCluster : public Cluster {
   void flood(size_t at, uint32_t first) {
     for (uint32_t block = first; block <= first + kSlots; ++block) put(at, block, 1);
   }
+  void fill_with_pins(uint32_t at) {
+    Blocks& blocks = node(at).blocks();
+    const Namespace& space = *blocks.namespaces.open(std::string(kKeyBytes, 'n'));
+    for (uint32_t block = 1000 * at; block < 1000 * at + kSlots; ++block) {
+      put(at, block, 1);
+      REQUIRE(blocks.table.pin(key_of(block), space));
+    }
+  }
   size_t replicas(uint32_t block) const {
     return static_cast<size_t>(std::ranges::count_if(running(), [&](const NodeProcess* node) {
       return std::ranges::count(node->blocks(), key_of(block), &wire::ReplicaCandidate::key) > 0;
@@ -241,14 +249,7 @@ TEST_CASE("eviction is no reason to repair, but a use is") {
 
 TEST_CASE("the uses of a block that no node keeps share three further tries") {
   SmallCluster cluster(6);
-  for (uint32_t at = 1; at < 6; ++at) {
-    Blocks& blocks = cluster.node(at).blocks();
-    const Namespace& space = *blocks.namespaces.open(std::string(kKeyBytes, 'n'));
-    for (uint32_t block = 1000 * at; block < 1000 * at + kSlots; ++block) {
-      cluster.put(at, block, 1);
-      REQUIRE(blocks.table.pin(key_of(block), space));
-    }
-  }
+  for (uint32_t at = 1; at < 6; ++at) cluster.fill_with_pins(at);
   cluster.run(100 * kSecond);
   for (int use = 0; use < 5; ++use, cluster.run(30 * kSecond)) cluster.put(0, 0, 2);
   CHECK(cluster.replicas(0) == 1);
@@ -397,6 +398,15 @@ TEST_CASE("a drain takes a pin to a full node if the copies to all others keep f
   cluster.keep(0, 0);
   CHECK(cluster.drain_to_end(0) == wire::DrainStage::kDone);
   CHECK(cluster.replicas(0) == 2);
+}
+
+TEST_CASE("a drain fails rather than give up a block that the only node with room cannot fetch") {
+  SmallCluster cluster(6);
+  for (uint32_t at = 1; at < 5; ++at) cluster.fill_with_pins(at);
+  cluster.run(100 * kSecond);
+  cluster.cut(0, 5);
+  cluster.put(0, 0, 1);
+  CHECK(cluster.drain_to_end(0) == wire::DrainStage::kFailed);
 }
 
 TEST_CASE("a drain whose copies all fail ends after a few orders for each replica") {
