@@ -23,29 +23,49 @@ Nanos indexed_until(const Member& member, const wire::Report& report, Nanos now)
 }  // namespace
 
 std::vector<NamedPutRelay::Located> NamedPutRelay::locate(const wire::Report& report,
-                                                          Nanos answered_at) const {
+                                                          Nanos answered_at) {
   std::vector<Located> all;
-  for (const auto& [digest, puts] : report.named_puts) {
+  for (const wire::NamedPuts& named : report.named_puts) {
+    if (named.puts.empty() || named.digest.size() != kKeyBytes) continue;
+    Located& located = all.emplace_back(compare_with_latest(named, answered_at));
+    const std::vector<wire::NamedPut>& puts = located.all.puts;
     std::vector<BlockKey> keys(puts.size());
     std::ranges::transform(puts, keys.begin(), &wire::NamedPut::key);
-    Located located{{digest, puts}};
     index_.locate_with_hidden(keys, [&](size_t i, const Holders& holders) {
-      wire::NamedPut& put = located.all.puts[i];
-      put.at = wire::shifted(put.at, answered_at);
       for (const NodeNumber number : holders.nodes) {
-        if (number != report.node) located.by_other_holder[number].push_back(put);
+        if (number != report.node) located.by_other_holder[number].push_back(puts[i]);
       }
     });
-    if (!located.all.puts.empty() && digest.size() == kKeyBytes) all.push_back(std::move(located));
   }
   return all;
+}
+
+// A delay can make a put look earlier than it was. Its node then keeps the value, and repeats the put.
+NamedPutRelay::Located NamedPutRelay::compare_with_latest(const wire::NamedPuts& named,
+                                                          Nanos answered_at) {
+  Located located{{named.digest, {}}};
+  const std::lock_guard lock(latest_mutex_);
+  for (wire::NamedPut put : named.puts) {
+    put.at = wire::shifted(put.at, answered_at);
+    if (put.is_put()) {
+      const Latest* const latest = latest_.find(put.key);
+      if (latest == nullptr || latest->at <= put.at) {
+        latest_.set(put.key, {put.content_id, put.at});
+      } else if (latest->content_id != put.content_id) {
+        located.later.push_back({put.key, latest->content_id, latest->at});
+        continue;
+      }
+    }
+    located.all.puts.push_back(put);
+  }
+  return located;
 }
 
 std::vector<wire::NamedPuts> NamedPutRelay::exchange(Member& member, const wire::Report& report,
                                                      std::vector<Located> located, Nanos now) {
   member.indexed_until = indexed_until(member, report, now);
   for (Located& some : located) add(member, std::move(some), now);
-  follow_copies(member, report, now);
+  follow_copies(member, report);
   std::vector<wire::NamedPuts> unsent;
   for (const bool is_listed : {false, true}) take({member.node.epoch, is_listed}, now, &unsent);
   return unsent;
@@ -53,47 +73,45 @@ std::vector<wire::NamedPuts> NamedPutRelay::exchange(Member& member, const wire:
 
 void NamedPutRelay::add(const Member& source, Located located, Nanos now) {
   const auto all = std::make_shared<const wire::NamedPuts>(std::move(located.all));
+  const auto queue_listed = [&](const Member& member, std::vector<wire::NamedPut> puts) {
+    queue({member.node.epoch, true},
+          std::make_shared<const wire::NamedPuts>(wire::NamedPuts{all->digest, std::move(puts)}));
+  };
+  queue_listed(source, std::move(located.later));
   note_replaced(*all, now);
   if (registry_.any_forgotten()) queue({kExpired, false}, all);
   for (const auto& [number, member] : members_.table()) {
     if (member.get() == &source) continue;
     if (now >= member->indexed_until) queue({member->node.epoch, false}, all);
-    if (auto own = located.by_other_holder.extract(number)) {
-      queue({member->node.epoch, true}, std::make_shared<const wire::NamedPuts>(
-                                            wire::NamedPuts{all->digest, std::move(own.mapped())}));
-    }
+    if (auto own = located.by_other_holder.extract(number))
+      queue_listed(*member, std::move(own.mapped()));
   }
 }
 
 void NamedPutRelay::note_replaced(const wire::NamedPuts& named, Nanos now) {
-  for (const wire::NamedPut& put : named.puts) {
-    if (put.kind == wire::NamedPut::Kind::kReplaced && replaced_.size() < kListedPutsMax) {
-      replaced_[put.key] = {
-          std::make_shared<const wire::NamedPuts>(wire::NamedPuts{named.digest, {put}}),
-          now + timing.copies.copy_ttl};
-    } else if (const auto at = replaced_.find(put.key); at != replaced_.end() && put.is_put()) {
+  for (wire::NamedPut put : named.puts) {
+    if (put.kind == wire::NamedPut::Kind::kReplaced) {
+      put.at = now;
+      replaced_.set(put.key,
+                    std::make_shared<const wire::NamedPuts>(wire::NamedPuts{named.digest, {put}}));
+    } else if (const Batch* const news = replaced_.find(put.key); news != nullptr && put.is_put()) {
       // A client may put the replaced value again, and then it may be copied again too.
-      const wire::NamedPut& old = at->second.news->puts.front();
-      if (old.content_id == put.content_id && old.at < put.at) replaced_.erase(at);
+      if ((*news)->puts.front().content_id == put.content_id) replaced_.erase(put.key);
     }
   }
 }
 
-void NamedPutRelay::follow_copies(const Member& member, const wire::Report& report, Nanos now) {
+void NamedPutRelay::follow_copies(const Member& member, const wire::Report& report) {
   if (replaced_.empty()) return;
-  if (now - replaced_swept_at_ > timing.copies.copy_ttl) {
-    std::erase_if(replaced_, [&](const auto& each) { return each.second.until < now; });
-    replaced_swept_at_ = now;
-  }
   for (const wire::StripeReport& stripe : report.stripes) {
     for (const BlockKey& key : stripe.keys) {
-      if (const auto at = replaced_.find(key); at != replaced_.end())
-        queue({member.node.epoch, true}, at->second.news);
+      if (const Batch* const news = replaced_.find(key)) queue({member.node.epoch, true}, *news);
     }
   }
 }
 
 void NamedPutRelay::queue(QueueId id, const Batch& batch) {
+  if (batch->puts.empty()) return;
   Queue& own = queues_[id];
   if (own.num_puts + batch->puts.size() > (id.is_listed ? kListedPutsMax : kUnlistedPutsMax))
     return;

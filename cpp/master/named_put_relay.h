@@ -6,14 +6,18 @@
 //   3. A connected node gets its queue with the next reply. For any other node, the queue is stored
 //      beside the removals that it misses (member_records.h).
 //   4. The node drops its value if that differs and is older. A persistent pin goes back the same way.
-//   5. The dropped value may have been on its way to a third node. So for as long as a copy can take,
-//      the relay tells each node at which the name arrives that this value was replaced.
+//   5. The dropped value may have been on its way to a third node. So the relay tells each node that
+//      reports the name that this value was replaced.
 //
-// The queues are bounded. A put that does not fit is forgotten, and never costs another block.
+// A node that was frozen or cut off reports late, and the later value may be gone by then. The relay
+// therefore remembers the latest puts itself, and answers an earlier put with the later one.
+//
+// All of this is bounded. A put that does not fit is forgotten, and never costs another block.
 // Callers hold Members::lock(), except for locate(), and pass `now`.
 #pragma once
 
 #include "master/member_registry.h"
+#include "master/recent_keys.h"
 
 namespace kvstore {
 
@@ -25,11 +29,13 @@ class NamedPutRelay {
   // These are a report's puts in one namespace, with times on this master's clock.
   struct Located {
     wire::NamedPuts all;
+    // These puts of other nodes came after some that the report has, and which `all` leaves out.
+    std::vector<wire::NamedPut> later{};
     std::map<NodeNumber, std::vector<wire::NamedPut>> by_other_holder{};
   };
   // `answered_at` is when the master handled the node's previous message.
   // REQUIRES: the index has the report's changes.
-  std::vector<Located> locate(const wire::Report& report, Nanos answered_at) const;
+  std::vector<Located> locate(const wire::Report& report, Nanos answered_at);
   // Queues the puts of `member` for others, and returns the others' puts for `member`.
   std::vector<wire::NamedPuts> exchange(Member& member, const wire::Report& report,
                                         std::vector<Located> located, Nanos now);
@@ -52,9 +58,10 @@ class NamedPutRelay {
     size_t num_puts = 0;
     size_t num_sent = 0;  // The node's next report confirms so many of the first batches.
   };
+  Located compare_with_latest(const wire::NamedPuts& named, Nanos answered_at);
   void add(const Member& source, Located located, Nanos now);
   void note_replaced(const wire::NamedPuts& named, Nanos now);
-  void follow_copies(const Member& member, const wire::Report& report, Nanos now);
+  void follow_copies(const Member& member, const wire::Report& report);
   void queue(QueueId id, const Batch& batch);
   void take(QueueId id, Nanos now, std::vector<wire::NamedPuts>* unsent);
 
@@ -62,12 +69,13 @@ class NamedPutRelay {
   Members& members_;
   MemberRegistry& registry_;
   std::map<QueueId, Queue> queues_;
-  struct Replaced {
-    Batch news;
-    Nanos until = 0;
+  RecentKeys<Batch, 32768> replaced_;
+  struct Latest {
+    uint32_t content_id = 0;
+    Nanos at = 0;
   };
-  std::unordered_map<BlockKey, Replaced, HashKey> replaced_;
-  Nanos replaced_swept_at_ = 0;
+  std::mutex latest_mutex_;  // It guards latest_, and no other lock is held with it.
+  RecentKeys<Latest, 65536> latest_;
 };
 
 }  // namespace kvstore

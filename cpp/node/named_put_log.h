@@ -4,6 +4,7 @@
 // Threads: any.
 #pragma once
 
+#include <algorithm>
 #include <deque>
 
 #include "stripes/stripe.h"
@@ -36,14 +37,12 @@ class NamedPutLog {
     }
   }
 
-  // Returns the arrival of this node's value, or null if the value certainly came before `time`.
-  Arrival* arrival_since(const LockedStripe& stripe, const BlockName& name, Nanos time) {
+  // Returns the arrival of this node's value. If that is forgotten, the result is no earlier.
+  Arrival& last_arrival(const LockedStripe& stripe, const BlockName& name) {
     Recent& recent = recent_[stripe];
-    for (auto own = recent.arrivals.rbegin(); own != recent.arrivals.rend() && own->at >= time;
-         ++own) {
-      if (own->fingerprint == name.fingerprint()) return &*own;
-    }
-    return recent.any_earlier.at >= time ? &recent.any_earlier : nullptr;
+    const auto own = std::ranges::find(recent.arrivals.rbegin(), recent.arrivals.rend(),
+                                       name.fingerprint(), &Arrival::fingerprint);
+    return own == recent.arrivals.rend() ? recent.any_earlier : *own;
   }
 
   std::vector<Put> take() {

@@ -478,17 +478,17 @@ BlockTable::Replaced BlockTable::drop_older_value(const wire::NamedPut& put, con
   const auto value = value_of(stripe, id, name);
   if (!value || value->content_id == put.content_id) return Replaced::kNothing;
   const auto [own, used] = *value;
-  NamedPutLog::Arrival* const arrival = named_puts_.arrival_since(stripe, name, put.at);
-  if (arrival != nullptr && arrival->is_put) {
+  NamedPutLog::Arrival& arrival = named_puts_.last_arrival(stripe, name);
+  if (arrival.at >= put.at && arrival.is_put) {
     // The other value is the older one, and its node may not have heard of this one.
-    if (!std::exchange(arrival->is_repeated, true))
-      named_puts_.queue({&space, {put.key, own, arrival->at}});
+    if (!std::exchange(arrival.is_repeated, true))
+      named_puts_.queue({&space, {put.key, own, arrival.at}});
     return Replaced::kNothing;
   }
-  if (arrival != nullptr && is_dated) {
+  if (arrival.at >= put.at && is_dated) {
     // A value was put no later than its last use. If that leaves the order open, both values go.
     const Nanos now = monotonic_now(),
-                put_by = std::min(arrival->at, now - clock_.age_of(used, now));
+                put_by = std::min(arrival.at, now - clock_.age_of(used, now));
     if (put_by >= put.at) named_puts_.queue({&space, {put.key, own, put_by}});
   }
   const bool was_kept = id != kNotHere && stripe->entry(id).has(Entry::kKept);
@@ -503,8 +503,10 @@ bool BlockTable::drop_late_copy(const wire::NamedPut& replaced, const Namespace&
   const auto [stripe, id] = stripes_.find(name);
   const auto value = value_of(stripe, id, name);
   if (!value || value->content_id != replaced.content_id) return false;
-  const NamedPutLog::Arrival* const arrival = named_puts_.arrival_since(stripe, name, replaced.at);
-  return (arrival == nullptr || !arrival->is_put) && erase(stripe, id, name);
+  // No master hears of an upsert, which may have brought the same value back long afterwards.
+  const NamedPutLog::Arrival& arrival = named_puts_.last_arrival(stripe, name);
+  return !arrival.is_put && arrival.at - 2 * timing.copies.copy_ttl <= replaced.at &&
+         erase(stripe, id, name);
 }
 
 void BlockTable::take_pin(const wire::NamedPut& put, const Namespace& space) {

@@ -22,8 +22,10 @@ struct NamedPut {
   // A node that has dropped its value for a put answers with the other two kinds.
   enum class Kind : uint8_t {
     kPut,
-    kPin,       // The dropped value had a persistent pin, which passes to this one.
-    kReplaced,  // This value was dropped, so the copies that were on their way must go too.
+    kPin,  // The dropped value had a persistent pin, which passes to this one.
+    // This value was dropped, so the copies that were on their way must go too. In a master's reply,
+    // `at` says when the master heard of the drop.
+    kReplaced,
   };
   Kind kind = Kind::kPut;
   void fields(auto& c) { c(key)(content_id)(at)(kind, uint8_t{3}); }

@@ -149,6 +149,24 @@ def test_an_earlier_put_that_is_reported_late_never_stays_alone(cluster):
     until(lambda: generation_at(store, CHANGED) is None)
 
 
+def test_an_earlier_put_that_is_reported_late_does_not_outlive_the_later_value(cluster):
+    early, late = cluster.node("a"), cluster.node("b")
+    store = store_at(cluster, early)
+    cluster.masters[0].kill()
+    for number in (CHANGED, UNTOUCHED):
+        put(store, number, 1)
+    with early.paused():
+        time.sleep(2)
+        cluster.masters[0].start()
+        cluster.wait_for(late)
+        put(store_at(cluster, late), CHANGED, 2)
+        until(lambda: generation_at(cluster.store(block_bytes=None), CHANGED) == 2)
+        time.sleep(1)  # The master may hear of the put one report after it has indexed the block.
+        late.kill()
+    until(lambda: generation_at(store, CHANGED) is None)
+    assert generation_at(store, UNTOUCHED) == 1
+
+
 @pytest.mark.parametrize("first_node", [0, 1])
 def test_a_put_that_replaces_a_value_does_not_say_that_it_exists(cluster, first_node):
     """The chain's first name is missing, so the put sends the second one without asking for it."""
