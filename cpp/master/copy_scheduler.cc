@@ -20,10 +20,11 @@ constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;
 // wait for the members' lock, so one hold of it covers only kRecheckStepKeys of them.
 constexpr size_t kRecheckKeys = 16384, kRecheckStepKeys = 256;
 constexpr int kUsualReplicasMax = 3;
-// A drain fails after this many failed copies of the same block.
+// A drain fails after this many failed copies of the same block. The first copy of a pinned block
+// that fails at each node is not counted.
 constexpr uint8_t kDrainFailuresMax = 6;
-// After this many, a pinned block avoids the nodes that have failed to take a pin. One failure is
-// no reason to give up the best node, which may be the only one on a host without a replica.
+// A pinned block whose copy has failed this often avoids the nodes that have failed to take a pin.
+// One failure is no reason to give up the best node, which may be the only one on another host.
 constexpr uint8_t kFailuresBeforeDetour = 2;
 // A repair resumes when a node's free space has grown by 1/64 of its pool.
 constexpr uint64_t kNewRoomDivisor = 64;
@@ -235,6 +236,7 @@ bool CopyScheduler::recheck_some() {
 void CopyScheduler::begin_term() {
   for (const auto& [number, member] : members_.table()) orders_.fail_all_to(*member);
   under_replicated_.clear();
+  refusals_.clear();
   for (const auto& [number, member] : members_.table()) {
     MemberCopies& copies = member->copies;
     copies.scan = {};
@@ -429,6 +431,7 @@ void CopyScheduler::recheck(std::span<const BlockKey> keys) {
     });
     if (all[i].count >= counted.replicas || next == all[i].holders.end() || !(*next)->is_source()) {
       under_replicated_.erase(at);
+      refusals_.erase(keys[i]);
       continue;
     }
     counted.owner = (*next)->node.number;
@@ -485,23 +488,8 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
       replicas.holders.push_back(coming);
     }
     if (block.kept) order_pins(source, block, replicas.holders);
-    const auto fits = [&](const Member& other) {
-      return can_pull_from(source, other) &&
-             (!block.needs_free_space || other.state.load.free_bytes > 0) &&
-             std::ranges::count(block.passed_over_by, other.node.number) == 0;
-    };
-    // A block that has only one try left gives it to the best node.
-    const bool takes_detour =
-        block.kept && block.failures >= kFailuresBeforeDetour && block.passed_over_by.back() == 0;
-    const auto fits_and_has_not_failed = [&](const Member& other) {
-      return fits(other) && !source.copies.drain.failed_at.contains(other.node.number);
-    };
-    const auto choose = [&](const auto& filter) {
-      return chooser.choose(block.key, block.bytes, now - block.used_at, replicas.holders, filter);
-    };
     for (; is_short && replicas.count < block.replicas; ++replicas.count) {
-      Member* to = takes_detour ? choose(fits_and_has_not_failed) : nullptr;
-      if (to == nullptr) to = choose(fits);
+      Member* const to = choose_destination(source, block, replicas.holders, chooser, now);
       set_skipped(block.key, to == nullptr && has_destination(source, replicas.holders));
       if (to == nullptr) break;
       orders_.add(source, *to, block);
@@ -509,6 +497,29 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
       if (block.passed_over_by[0] != 0) break;  // This entry makes up for only one copy.
     }
   }
+}
+
+// A node can look like the best one and yet not take the block, for example if it is full of pins.
+// Such a node is chosen only if no other fits.
+Member* CopyScheduler::choose_destination(const Member& source, const UnderReplicatedBlock& block,
+                                          const Nodes& holders, DestinationChooser& chooser,
+                                          Nanos now) {
+  const auto best_without = [&](const std::set<NodeNumber>& avoided) {
+    const auto fits = [&](const Member& other) {
+      return can_pull_from(source, other) && !avoided.contains(other.node.number) &&
+             (!block.needs_free_space || other.state.load.free_bytes > 0) &&
+             std::ranges::count(block.passed_over_by, other.node.number) == 0;
+    };
+    return chooser.choose(block.key, block.bytes, now - block.used_at, holders, fits);
+  };
+  // A block that has only one try left gives it to the best node.
+  if (block.kept && block.failures >= kFailuresBeforeDetour && block.passed_over_by.back() == 0) {
+    if (Member* const to = best_without(source.copies.drain.failed_at)) return to;
+  } else if (const auto at = refusals_.find(block.key); block.was_used && at != refusals_.end()) {
+    if (Member* const to = best_without(at->second.nodes)) return to;
+    at->second.nodes.clear();
+  }
+  return best_without({});
 }
 
 // A replica may lack the persistent pin, for example after its node has crashed. Its node therefore
@@ -594,16 +605,18 @@ uint64_t CopyScheduler::requeue_passed_over(const CopyOrders::Flight& flight, ui
   for (size_t i = all.size(); i-- > 0;) {
     UnderReplicatedBlock block = flight.blocks[i];
     auto* const unused = std::ranges::find(block.passed_over_by, NodeNumber{0});
-    if (all[i].has(destination) || all[i].count >= block.replicas ||
-        unused == block.passed_over_by.end() || (is_too_old && block.needs_free_space))
-      continue;
+    if (all[i].has(destination) || all[i].count >= block.replicas) continue;
+    const bool may_retry =
+        unused != block.passed_over_by.end() && !(is_too_old && block.needs_free_space);
     if (block.was_used) {
+      if (!under_replicated_.contains(block.key.bytes)) continue;
+      Refusals& refusals = refusals_[block.key];
+      refusals.nodes.insert(flight.destination);
       // Each use starts with a try of its own, so all uses of a block share the further tries.
-      const auto at = under_replicated_.find(block.key.bytes);
-      if (at == under_replicated_.end() || at->second.retries == block.passed_over_by.size())
-        continue;
-      ++at->second.retries;
+      if (refusals.retries == block.passed_over_by.size()) continue;
+      if (may_retry) ++refusals.retries;
     }
+    if (!may_retry) continue;
     *unused = flight.destination;
     block.needs_free_space |= is_too_old;
     source.copies.queue.blocks.push_front(block);

@@ -93,7 +93,11 @@ class CopyScheduler {
     NodeNumber owner = 0;
     uint8_t replicas = 0;
     bool is_skipped = false;  // It is true if the block is too old for the nodes that lack it.
-    uint8_t retries = 0;      // It counts the refused copies that were tried again for a use.
+  };
+  // These are the copies that the uses of one under-replicated block have ordered in vain.
+  struct Refusals {
+    std::set<NodeNumber> nodes;  // Later uses avoid these nodes, until no other is left.
+    uint8_t retries = 0;         // So many of the copies were tried again at once.
   };
 
   // ---- copy_scheduler.cc
@@ -123,6 +127,8 @@ class CopyScheduler {
   bool has_destination(const Member& source, const Nodes& holders) const;
   void recheck(std::span<const BlockKey> keys);
   void order_queued(Member& source, Nanos now);
+  Member* choose_destination(const Member& source, const UnderReplicatedBlock& block,
+                             const Nodes& holders, DestinationChooser& chooser, Nanos now);
   void order_pins(Member& source, const UnderReplicatedBlock& block, const Nodes& holders);
   void rescan_other_holders(std::span<const BlockKey> keys, NodeNumber source);
   void on_order_end(const CopyOrders::Flight& flight, const wire::OrderDone& done);
@@ -143,6 +149,7 @@ class CopyScheduler {
                      [this](const auto& flight, const auto& done) { on_order_end(flight, done); }};
   std::vector<Away> away_;
   std::map<std::array<uint8_t, kKeyBytes>, Counted> under_replicated_;
+  std::unordered_map<BlockKey, Refusals, HashKey> refusals_;  // Its keys are in under_replicated_.
   // Each tick() checks some of the under-replicated blocks. This is the last key that it checked.
   BlockKey last_rechecked_key_;
   size_t rechecks_due_ = 0;

@@ -72,7 +72,10 @@ class SmallCluster : public Cluster {
       REQUIRE(++step < 3000);
     }
   }
-  void cut(size_t one, size_t other) { network.cut[{nodes[one].host, nodes[other].host}] = kNever; }
+  void cut(size_t one, size_t other, Nanos until = kNever) {
+    network.cut[{nodes[one].host, nodes[other].host}] = until;
+  }
+  void freeze(size_t at, Nanos time) { nodes[at].process->frozen_until = now() + time; }
   void keep(size_t at, uint32_t block) {
     Blocks& blocks = node(at).blocks();
     const auto space = blocks.namespaces.open(std::string(kKeyBytes, 'n'));
@@ -84,23 +87,63 @@ class SmallCluster : public Cluster {
 
 }  // namespace
 
+TEST_CASE("a put that is reported late gives way to a later one whose value is gone") {
+  SmallCluster cluster(2);
+  const std::string name = "a name";
+  Nanos silence = 2 * kSecond;
+  SUBCASE("on the same connection") {}
+  SUBCASE("after the node has rejoined") { silence = 100 * kSecond; }
+  for (const uint32_t block : {1, 2}) cluster.put(0, block, 1, 1, {&name, 1});
+  cluster.freeze(0, silence);
+  cluster.run(kSecond / 2);
+  cluster.put(1, 1, 1, 2, {&name, 1});
+  cluster.run(kSecond / 2);
+  cluster.flood(1, 100);
+  cluster.run(silence + 5 * kSecond);
+  CHECK(cluster.replicas(1) == 0);
+  CHECK(cluster.replicas(2) == 1);
+}
+
+TEST_CASE("the later put wins although a delayed reply makes it look earlier") {
+  SmallCluster cluster(2);
+  const std::string name = "a name";
+  cluster.freeze(1, kSecond / 2);
+  cluster.run(kSecond / 10);
+  auto& on_request = cluster.network.listeners.at(cluster.masters[0].addresses[0])->on_request;
+  const auto usual = std::exchange(on_request, [&] { cluster.freeze(0, 2 * kSecond); });
+  cluster.run(kSecond / 4);
+  on_request = usual;
+  cluster.run(kSecond / 2);
+  cluster.put(1, 1, 1, 1, {&name, 1});
+  cluster.run(kSecond / 2);
+  cluster.put(0, 1, 1, 2, {&name, 1});
+  cluster.run(5 * kSecond);
+  CHECK(cluster.nodes[0].process->blocks().size() == 1);
+  CHECK(cluster.replicas(1) == 1);
+}
+
 TEST_CASE("a copy that arrives after its name was put again is dropped") {
   SmallCluster cluster(3);
+  Nanos pause = 0, silence = 0;
+  SUBCASE("at once") {}
+  SUBCASE("although its node reports it late") { silence = 200 * kSecond; }
+  SUBCASE("unless it is too late to have been on its way") { pause = 100 * kSecond; }
   const std::string name = "a name";
   cluster.put(0, 1, 1, 1, {&name, 1});
   cluster.run(kSecond);
   std::vector<LentBlock> lent;
   cluster.node(0).blocks().replicas.lend(key_of(1), cluster.now(), &lent);
   cluster.node(0).blocks().replicas.end_loan(lent.at(0));
-  const Nanos asked_at = cluster.now();
+  const Nanos asked_at = cluster.now() + pause;
   cluster.put(1, 1, 1, 2, {&name, 1});
-  cluster.run(kSecond);
+  cluster.run(kSecond + pause);
   Replicas& third = cluster.node(2).blocks().replicas;
   const SlotId slot = third.reserve(lent[0].about, asked_at).value().slot;
   REQUIRE(third.commit(lent[0].about, slot, wire::CopyReason::kRepair, asked_at, 0) == Status::kOk);
   CHECK(cluster.replicas(1) == 2);
-  cluster.run(kSecond);
-  CHECK(cluster.replicas(1) == 1);
+  cluster.freeze(2, silence);
+  cluster.run(silence + 5 * kSecond);
+  CHECK(cluster.replicas(1) == (pause > 0 ? 2 : 1));
   CHECK(cluster.nodes[1].process->blocks().size() == 1);
 }
 
@@ -136,21 +179,15 @@ TEST_CASE("of several holders only one orders a copy") {
 
 TEST_CASE("orders for a kept block do not multiply while they fail, and bring its pin in the end") {
   SmallCluster cluster(3);
-  for (const size_t other : {1, 2})
-    cluster.network.cut[{cluster.nodes[0].host, cluster.nodes[other].host}] =
-        cluster.now() + 300 * kSecond;
+  for (const size_t other : {1, 2}) cluster.cut(0, other, cluster.now() + 300 * kSecond);
   cluster.put(0, 0, 3);
-  const auto space_at = [&](size_t at) -> const Namespace& {
-    return *cluster.node(at).blocks().namespaces.open(std::string(kKeyBytes, 'n'));
-  };
-  REQUIRE(cluster.node(0).blocks().table.keep(key_of(0), space_at(0), true));
+  cluster.keep(0, 0);
   cluster.start(cluster.masters[0]);  // A new master scans every node.
   cluster.run(290 * kSecond);
   CHECK(cluster.replicas(0) == 1);
   CHECK(cluster.num_ordered < 60);
   cluster.run(100 * kSecond);
-  for (const size_t at : {1, 2})
-    CHECK(cluster.node(at).blocks().table.is_kept(key_of(0), space_at(at)));
+  for (const size_t at : {1, 2}) CHECK(cluster.nodes[at].process->blocks().at(0).kept);
 }
 
 TEST_CASE("a repair goes on while nodes come and go without a pause") {
@@ -254,6 +291,20 @@ TEST_CASE("the uses of a block that no node keeps share three further tries") {
   for (int use = 0; use < 5; ++use, cluster.run(30 * kSecond)) cluster.put(0, 0, 2);
   CHECK(cluster.replicas(0) == 1);
   CHECK(cluster.num_ordered == 5 + 3);
+}
+
+TEST_CASE("the uses of a block find the only node that keeps it") {
+  for (uint32_t open = 1; open < 8; ++open) {
+    CAPTURE(open);
+    SmallCluster cluster(8);
+    cluster.flood(open, 100);
+    for (uint32_t at = 1; at < 8; ++at) {
+      if (at != open) cluster.fill_with_pins(at);
+    }
+    cluster.run(100 * kSecond);
+    for (int use = 0; use < 4; ++use, cluster.run(30 * kSecond)) cluster.put(0, 0, 2);
+    CHECK(cluster.replicas(0) == 2);
+  }
 }
 
 TEST_CASE("the blocks that a node drops as stale are repaired") {
