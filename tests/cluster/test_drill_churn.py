@@ -59,6 +59,9 @@ class Churn(Drill):
             sizes.append(self.live_bytes())
             failed, self.excused = self.failures() - self.excused, self.failures()
             self.say(f"{way.__name__}: {failed} calls fail; etcd has {sizes[-1]} bytes", not failed)
+            for at, text in sorted(each for client in self.clients for each in client.failures):
+                if failed and at >= end - 60:
+                    self.say(f"{at - end + 60:.0f} s into that minute, {text}")
         first, second = max(sizes[: MINUTES // 2]), max(sizes[MINUTES // 2 :])
         self.say(f"etcd has at most {first} bytes, and then {second}", second <= LEVEL * first)
         off = self.site.nodes[0].figure("kvstore_node_ssd_disks_off")

@@ -31,6 +31,7 @@ class Workload:
 
     def __init__(self):
         self.counts = Counter()
+        self.failures = []  # Each has its time, and says what has failed and why.
         self.lock = threading.Lock()  # The lock guards all members, and is held during a step.
         # Every step since this time has failed. It is None after a step without a failure.
         self.failing_since, self._has_failed = None, False
@@ -54,7 +55,7 @@ class Workload:
                 try:
                     self.step()
                 except kvstore.KvstoreError as error:
-                    self.fail(f"{type(self).__name__}: {type(error).__name__}")
+                    self.fail(f"{type(self).__name__}: {type(error).__name__}", error)
                 except Exception:
                     traceback.print_exc()
                     self.counts["crashed clients"] += 1
@@ -62,8 +63,9 @@ class Workload:
                 self.failing_since = (self.failing_since or began) if self._has_failed else None
             pause_s = max(began + self.period_s - time.monotonic(), 0.002)
 
-    def fail(self, name):
+    def fail(self, name, why):
         self.counts[name] += 1
+        self.failures.append((time.monotonic(), f"{name}: {why}"))
         self._has_failed = True
 
     def read(self, store, keys, numbers):
@@ -130,7 +132,7 @@ class Prompts(Workload):
         result = self._store.put(keys, blocks(numbers, BLOCK_BYTES))
         self.counts["puts"] += result.ok
         if not result.ok:
-            self.fail("failed puts")
+            self.fail("failed puts", {status.name for status in result})
         self.counts["puts with one replica"] += result.ok and result.replicas < 2
         self.read(self._store, *chain_of(self._store, chain - self.READ_AFTER))
 
@@ -250,11 +252,11 @@ class Upserts(Workload):
         generation = next(self._generations)
         number = generation % self.OBJECTS
         value = b"%08d" % generation + block(number, self.PAYLOAD_BYTES, generation).tobytes()
-        if self._writer.upsert(str(number), value, self._config) == 0:
+        if (code := self._writer.upsert(str(number), value, self._config)) == 0:
             self._acknowledged[number] = generation
             self.counts["upserts"] += 1
         else:
-            self.fail("failed upserts")
+            self.fail("failed upserts", f"code {code}")
         values = self._reader.get_batch(list(map(str, self._acknowledged)))
         for (number, least), got in zip(self._acknowledged.items(), values, strict=True):
             if got:
