@@ -131,7 +131,7 @@ kvstore_sources(control_sources
   disk/regions_split.cc disk/split_*.cc
   gpu/cuda_driver.cc gpu/device.cc gpu/pool_pin.cc gpu/self_test.cc
   master/copy_*.cc master/member_registry.cc master/members.cc master/namespaces.cc master/member_records.cc
-  master/named_put_relay.cc master/replica_scans.cc master/tenancy.cc
+  master/name_history.cc master/named_put_relay.cc master/replica_scans.cc master/tenancy.cc
   member/agent.cc member/membership.cc member/orders.cc member/pull*.cc member/restoration.cc
   memory/host_limits.cc memory/interleave.cc memory/liveness.cc memory/pool_audit.cc memory/segment.cc
   node/node_restart.cc node/prefetcher.cc node/scrubber.cc node/shared_copies.cc node/timed_pins.cc

@@ -22,96 +22,48 @@ Nanos indexed_until(const Member& member, const wire::Report& report, Nanos now)
 
 }  // namespace
 
-std::vector<NamedPutRelay::Located> NamedPutRelay::locate(const wire::Report& report,
-                                                          Nanos answered_at) {
-  std::vector<Located> all;
-  for (const wire::NamedPuts& named : report.named_puts) {
-    if (named.puts.empty() || named.digest.size() != kKeyBytes) continue;
-    Located& located = all.emplace_back(compare_with_latest(named, answered_at));
-    const std::vector<wire::NamedPut>& puts = located.all.puts;
-    std::vector<BlockKey> keys(puts.size());
-    std::ranges::transform(puts, keys.begin(), &wire::NamedPut::key);
+NamedPutRelay::Located NamedPutRelay::locate(const wire::Report& report, Nanos answered_at,
+                                             Nanos now) {
+  NameHistory::News news = history_.on_report(report, answered_at, now);
+  Located located{{}, std::move(news.for_reporter)};
+  for (wire::NamedPuts& named : news.for_others) {
+    Puts& some = located.for_others.emplace_back(Puts{std::move(named)});
+    std::vector<BlockKey> keys(some.all.puts.size());
+    std::ranges::transform(some.all.puts, keys.begin(), &wire::NamedPut::key);
     index_.locate_with_hidden(keys, [&](size_t i, const Holders& holders) {
       for (const NodeNumber number : holders.nodes) {
-        if (number != report.node) located.by_other_holder[number].push_back(puts[i]);
+        if (number != report.node) some.by_other_holder[number].push_back(some.all.puts[i]);
       }
     });
-  }
-  return all;
-}
-
-// A delay can make a put look earlier than it was. Its node then keeps the value, and repeats the put.
-NamedPutRelay::Located NamedPutRelay::compare_with_latest(const wire::NamedPuts& named,
-                                                          Nanos answered_at) {
-  Located located{{named.digest, {}}};
-  const std::lock_guard lock(latest_mutex_);
-  for (wire::NamedPut put : named.puts) {
-    put.at = wire::shifted(put.at, answered_at);
-    if (put.is_put()) {
-      const Latest* const latest = latest_.find(put.key);
-      if (latest == nullptr || latest->at <= put.at) {
-        latest_.set(put.key, {put.content_id, put.at});
-      } else if (latest->content_id != put.content_id) {
-        located.later.push_back({put.key, latest->content_id, latest->at});
-        continue;
-      }
-    }
-    located.all.puts.push_back(put);
   }
   return located;
 }
 
 std::vector<wire::NamedPuts> NamedPutRelay::exchange(Member& member, const wire::Report& report,
-                                                     std::vector<Located> located, Nanos now) {
+                                                     Located located, Nanos now) {
   member.indexed_until = indexed_until(member, report, now);
-  for (Located& some : located) add(member, std::move(some), now);
-  follow_copies(member, report);
+  for (Puts& some : located.for_others) add(member, std::move(some), now);
+  for (wire::NamedPuts& some : located.for_reporter)
+    queue({member.node.epoch, true}, std::make_shared<const wire::NamedPuts>(std::move(some)));
   std::vector<wire::NamedPuts> unsent;
   for (const bool is_listed : {false, true}) take({member.node.epoch, is_listed}, now, &unsent);
   return unsent;
 }
 
-void NamedPutRelay::add(const Member& source, Located located, Nanos now) {
+void NamedPutRelay::add(const Member& source, Puts located, Nanos now) {
   const auto all = std::make_shared<const wire::NamedPuts>(std::move(located.all));
-  const auto queue_listed = [&](const Member& member, std::vector<wire::NamedPut> puts) {
-    queue({member.node.epoch, true},
-          std::make_shared<const wire::NamedPuts>(wire::NamedPuts{all->digest, std::move(puts)}));
-  };
-  queue_listed(source, std::move(located.later));
-  note_replaced(*all, now);
   if (registry_.any_forgotten()) queue({kExpired, false}, all);
   for (const auto& [number, member] : members_.table()) {
     if (member.get() == &source) continue;
     if (now >= member->indexed_until) queue({member->node.epoch, false}, all);
-    if (auto own = located.by_other_holder.extract(number))
-      queue_listed(*member, std::move(own.mapped()));
-  }
-}
-
-void NamedPutRelay::note_replaced(const wire::NamedPuts& named, Nanos now) {
-  for (wire::NamedPut put : named.puts) {
-    if (put.kind == wire::NamedPut::Kind::kReplaced) {
-      put.at = now;
-      replaced_.set(put.key,
-                    std::make_shared<const wire::NamedPuts>(wire::NamedPuts{named.digest, {put}}));
-    } else if (const Batch* const news = replaced_.find(put.key); news != nullptr && put.is_put()) {
-      // A client may put the replaced value again, and then it may be copied again too.
-      if ((*news)->puts.front().content_id == put.content_id) replaced_.erase(put.key);
-    }
-  }
-}
-
-void NamedPutRelay::follow_copies(const Member& member, const wire::Report& report) {
-  if (replaced_.empty()) return;
-  for (const wire::StripeReport& stripe : report.stripes) {
-    for (const BlockKey& key : stripe.keys) {
-      if (const Batch* const news = replaced_.find(key)) queue({member.node.epoch, true}, *news);
+    if (auto own = located.by_other_holder.extract(number)) {
+      queue({member->node.epoch, true}, std::make_shared<const wire::NamedPuts>(
+                                            wire::NamedPuts{all->digest, std::move(own.mapped())}));
     }
   }
 }
 
 void NamedPutRelay::queue(QueueId id, const Batch& batch) {
-  if (batch->puts.empty()) return;
   Queue& own = queues_[id];
   if (own.num_puts + batch->puts.size() > (id.is_listed ? kListedPutsMax : kUnlistedPutsMax))
     return;

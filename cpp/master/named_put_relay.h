@@ -9,15 +9,15 @@
 //   5. The dropped value may have been on its way to a third node. So the relay tells each node that
 //      reports the name that this value was replaced.
 //
-// A node that was frozen or cut off reports late, and the later value may be gone by then. The relay
-// therefore remembers the latest puts itself, and answers an earlier put with the later one.
+// If a put is reported after a later one, its node hears of the later one, and the other nodes hear
+// that its value was replaced (name_history.h).
 //
-// All of this is bounded. A put that does not fit is forgotten, and never costs another block.
+// The queues are bounded. A put that does not fit is forgotten, and never costs another block.
 // Callers hold Members::lock(), except for locate(), and pass `now`.
 #pragma once
 
 #include "master/member_registry.h"
-#include "master/recent_keys.h"
+#include "master/name_history.h"
 
 namespace kvstore {
 
@@ -27,18 +27,20 @@ class NamedPutRelay {
       : index_(index), members_(members), registry_(registry) {}
 
   // These are a report's puts in one namespace, with times on this master's clock.
-  struct Located {
+  struct Puts {
     wire::NamedPuts all;
-    // These puts of other nodes came after some that the report has, and which `all` leaves out.
-    std::vector<wire::NamedPut> later{};
     std::map<NodeNumber, std::vector<wire::NamedPut>> by_other_holder{};
+  };
+  struct Located {
+    std::vector<Puts> for_others;
+    std::vector<wire::NamedPuts> for_reporter;
   };
   // `answered_at` is when the master handled the node's previous message.
   // REQUIRES: the index has the report's changes.
-  std::vector<Located> locate(const wire::Report& report, Nanos answered_at);
+  Located locate(const wire::Report& report, Nanos answered_at, Nanos now);
   // Queues the puts of `member` for others, and returns the others' puts for `member`.
-  std::vector<wire::NamedPuts> exchange(Member& member, const wire::Report& report,
-                                        std::vector<Located> located, Nanos now);
+  std::vector<wire::NamedPuts> exchange(Member& member, const wire::Report& report, Located located,
+                                        Nanos now);
   // Call this before the registry admits the node, so that it gets its predecessor's queue.
   void on_join(const wire::Join& join);
   // Stores the queues of the nodes that are not connected, or whose storage a joining node brings.
@@ -58,10 +60,7 @@ class NamedPutRelay {
     size_t num_puts = 0;
     size_t num_sent = 0;  // The node's next report confirms so many of the first batches.
   };
-  Located compare_with_latest(const wire::NamedPuts& named, Nanos answered_at);
-  void add(const Member& source, Located located, Nanos now);
-  void note_replaced(const wire::NamedPuts& named, Nanos now);
-  void follow_copies(const Member& member, const wire::Report& report);
+  void add(const Member& source, Puts located, Nanos now);
   void queue(QueueId id, const Batch& batch);
   void take(QueueId id, Nanos now, std::vector<wire::NamedPuts>* unsent);
 
@@ -69,13 +68,7 @@ class NamedPutRelay {
   Members& members_;
   MemberRegistry& registry_;
   std::map<QueueId, Queue> queues_;
-  RecentKeys<Batch, 32768> replaced_;
-  struct Latest {
-    uint32_t content_id = 0;
-    Nanos at = 0;
-  };
-  std::mutex latest_mutex_;  // It guards latest_, and no other lock is held with it.
-  RecentKeys<Latest, 65536> latest_;
+  NameHistory history_;
 };
 
 }  // namespace kvstore

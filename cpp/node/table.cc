@@ -60,8 +60,9 @@ Status BlockTable::insert(Committing& block, Origin origin, EntryRef* leased) {
       (origin == Origin::kPut || origin == Origin::kCopy)) {
     const Nanos now = monotonic_now();
     named_puts_.add(stripe, name, origin == Origin::kPut, now);
-    if (origin == Origin::kPut && !block.of_upsert)
-      named_puts_.queue({block.space, {block.key, content_id_of(block.parts), now}});
+    const auto kind = block.of_upsert ? wire::NamedPut::Kind::kUpsert : wire::NamedPut::Kind::kPut;
+    if (origin == Origin::kPut)
+      named_puts_.queue({block.space, {block.key, content_id_of(block.parts), now, kind}});
   }
   const uint32_t id = add_entry(stripe, name, block, origin);
   slot_bytes_.fetch_add(stripe->slot_bytes(id), std::memory_order_relaxed);
@@ -485,16 +486,14 @@ BlockTable::Replaced BlockTable::drop_older_value(const wire::NamedPut& put, con
       named_puts_.queue({&space, {put.key, own, arrival.at}});
     return Replaced::kNothing;
   }
-  if (arrival.at >= put.at && is_dated) {
-    // A value was put no later than its last use. If that leaves the order open, both values go.
-    const Nanos now = monotonic_now(),
-                put_by = std::min(arrival.at, now - clock_.age_of(used, now));
-    if (put_by >= put.at) named_puts_.queue({&space, {put.key, own, put_by}});
-  }
+  // A value was put no later than its last use. If that leaves the order open, both values go.
+  const Nanos now = monotonic_now(), put_by = std::min(arrival.at, now - clock_.age_of(used, now));
+  if (is_dated && put_by >= put.at) named_puts_.queue({&space, {put.key, own, put_by}});
   const bool was_kept = id != kNotHere && stripe->entry(id).has(Entry::kKept);
   erase(stripe, id, name);
   if (is_dated)
-    named_puts_.queue({&space, {put.key, own, put.at, wire::NamedPut::Kind::kReplaced}});
+    named_puts_.queue(
+        {&space, {put.key, own, std::max(put.at, put_by), wire::NamedPut::Kind::kReplaced}});
   return was_kept ? Replaced::kKeptValue : Replaced::kValue;
 }
 
@@ -503,9 +502,11 @@ bool BlockTable::drop_late_copy(const wire::NamedPut& replaced, const Namespace&
   const auto [stripe, id] = stripes_.find(name);
   const auto value = value_of(stripe, id, name);
   if (!value || value->content_id != replaced.content_id) return false;
-  // No master hears of an upsert, which may have brought the same value back long afterwards.
+  // A client may have put the value again without this master's knowledge. Once the news is older than
+  // a copy can take, it therefore hits only what is known to have come as a copy in that time.
   const NamedPutLog::Arrival& arrival = named_puts_.last_arrival(stripe, name);
-  return !arrival.is_put && arrival.at - 2 * timing.copies.copy_ttl <= replaced.at &&
+  const Nanos judged_at = arrival.fingerprint == name.fingerprint() ? arrival.at : monotonic_now();
+  return !arrival.is_put && judged_at - 2 * timing.copies.copy_ttl <= replaced.at &&
          erase(stripe, id, name);
 }
 

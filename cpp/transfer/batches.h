@@ -42,8 +42,8 @@ struct PutRequest {
   // This callback checks with the master that the blocks are new. It may run while the node
   // reserves space. If it returns false, the put is cancelled and no data is sent.
   std::function<bool()> confirm{};
-  // An upsert removes the other values of its names itself, and takes over their pins. So the node
-  // does not report such a put to the masters (node/named_put_log.h).
+  // An upsert removes the other values of its names itself, and takes over their pins. So the
+  // masters do not pass such a put on to other nodes (master/name_history.h).
   bool of_upsert = false;
 
   bool is_confirmed() const { return !confirm || confirm(); }

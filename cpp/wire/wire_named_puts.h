@@ -19,16 +19,17 @@ struct NamedPut {
   // from the moment when the sender received the previous message of the connection. The receiver
   // counts from when it sent that message. A delay thus never makes a put look later than it was.
   Nanos at = 0;
-  // A node that has dropped its value for a put answers with the other two kinds.
+  // A node that has dropped its value for a put answers with kReplaced and kPin.
   enum class Kind : uint8_t {
     kPut,
     kPin,  // The dropped value had a persistent pin, which passes to this one.
     // This value was dropped, so the copies that were on their way must go too. In a master's reply,
     // `at` says when the master heard of the drop.
     kReplaced,
+    kUpsert,  // A master only takes note of this put, because the upsert removes the other values.
   };
   Kind kind = Kind::kPut;
-  void fields(auto& c) { c(key)(content_id)(at)(kind, uint8_t{3}); }
+  void fields(auto& c) { c(key)(content_id)(at)(kind, uint8_t{4}); }
   bool is_put() const { return kind == Kind::kPut; }
 };
 

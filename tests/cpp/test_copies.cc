@@ -27,11 +27,12 @@ class SmallCluster : public Cluster {
   }
   Node& node(size_t at) { return *nodes[at].process->node; }
   void put(size_t at, uint32_t block, uint8_t wanted, uint32_t value = 1,
-           std::span<const std::string> name = {}) {
+           std::span<const std::string> name = {}, bool of_upsert = false) {
     const std::vector<uint8_t> bytes = payload(block, value, kLength);
     const BlockKey key = key_of(block);
     LocalTransport store(nodes[at].process->node, std::string(kKeyBytes, 'n'), kOpaquePartBytes);
-    const PutRequest request{{&key, 1}, 0, {&kLength, 1}, name, 1, false, {}, {}, wanted};
+    PutRequest request{{&key, 1}, 0, {&kLength, 1}, name, 1, false, {}, {}, wanted};
+    request.of_upsert = of_upsert;
     REQUIRE(is_held(store.put(request, {{reinterpret_cast<uintptr_t>(bytes.data()), kLength}}, {})
                         .statuses[0]));
     nodes[at].process->on_change();
@@ -53,6 +54,17 @@ class SmallCluster : public Cluster {
       put(at, block, 1);
       REQUIRE(blocks.table.pin(key_of(block), space));
     }
+  }
+  LentBlock lend(size_t at, uint32_t block) {
+    std::vector<LentBlock> lent;
+    node(at).blocks().replicas.lend(key_of(block), now(), &lent);
+    node(at).blocks().replicas.end_loan(lent.at(0));
+    return std::move(lent[0]);
+  }
+  void take_copy(size_t at, const LentBlock& lent, Nanos asked_at) {
+    Replicas& own = node(at).blocks().replicas;
+    const SlotId slot = own.reserve(lent.about, asked_at).value().slot;
+    REQUIRE(own.commit(lent.about, slot, wire::CopyReason::kRepair, asked_at, 0) == Status::kOk);
   }
   size_t replicas(uint32_t block) const {
     return static_cast<size_t>(std::ranges::count_if(running(), [&](const NodeProcess* node) {
@@ -131,20 +143,75 @@ TEST_CASE("a copy that arrives after its name was put again is dropped") {
   const std::string name = "a name";
   cluster.put(0, 1, 1, 1, {&name, 1});
   cluster.run(kSecond);
-  std::vector<LentBlock> lent;
-  cluster.node(0).blocks().replicas.lend(key_of(1), cluster.now(), &lent);
-  cluster.node(0).blocks().replicas.end_loan(lent.at(0));
+  const LentBlock lent = cluster.lend(0, 1);
   const Nanos asked_at = cluster.now() + pause;
   cluster.put(1, 1, 1, 2, {&name, 1});
   cluster.run(kSecond + pause);
-  Replicas& third = cluster.node(2).blocks().replicas;
-  const SlotId slot = third.reserve(lent[0].about, asked_at).value().slot;
-  REQUIRE(third.commit(lent[0].about, slot, wire::CopyReason::kRepair, asked_at, 0) == Status::kOk);
+  cluster.take_copy(2, lent, asked_at);
   CHECK(cluster.replicas(1) == 2);
   cluster.freeze(2, silence);
   cluster.run(silence + 5 * kSecond);
   CHECK(cluster.replicas(1) == (pause > 0 ? 2 : 1));
   CHECK(cluster.nodes[1].process->blocks().size() == 1);
+}
+
+TEST_CASE("a copy goes with the value whose put is reported late") {
+  SmallCluster cluster(3);
+  const std::string name = "a name";
+  cluster.put(0, 1, 1, 1, {&name, 1});
+  const LentBlock lent = cluster.lend(0, 1);
+  cluster.freeze(0, 100 * kSecond);
+  cluster.run(kSecond);
+  cluster.put(1, 1, 1, 2, {&name, 1});
+  cluster.run(98 * kSecond);
+  cluster.take_copy(2, lent, cluster.now());
+  SUBCASE("its node still has it") {}
+  SUBCASE("its node has evicted it") { cluster.flood(0, 100); }
+  cluster.run(10 * kSecond);
+  CHECK(cluster.replicas(1) == 1);
+  CHECK(cluster.nodes[1].process->blocks().size() == 1);
+}
+
+TEST_CASE("a drain keeps a replaced value that has been put again") {
+  for (const bool of_upsert : {false, true}) {
+    for (const Nanos unreported : {Nanos{0}, kSecond}) {
+      CAPTURE(of_upsert);
+      CAPTURE(unreported);
+      SmallCluster cluster(3);
+      const std::string name = "a name";
+      cluster.put(0, 1, 1, 1, {&name, 1});
+      cluster.run(kSecond);
+      cluster.put(1, 1, 1, 2, {&name, 1});
+      for (int step = 0; cluster.replicas(1) == 2; cluster.run(kMillisecond / 100))
+        REQUIRE(++step < 100'000);
+      cluster.freeze(0, unreported);
+      cluster.run(kSecond / 2);
+      cluster.flood(1, 100);
+      cluster.put(2, 1, 1, 1, {&name, 1}, of_upsert);
+      cluster.run(5 * kSecond);
+      REQUIRE(cluster.drain_to_end(2) == wire::DrainStage::kDone);
+      cluster.run(kSecond);
+      CHECK(cluster.replicas(1) == 2);
+    }
+  }
+}
+
+TEST_CASE("old news of a replaced value spares a value whose arrival the node has forgotten") {
+  SmallCluster cluster(1);
+  const std::string name = "a name";
+  const Nanos heard_at = cluster.now();
+  cluster.put(0, 1, 1, 1, {&name, 1}, true);
+  Blocks& blocks = cluster.node(0).blocks();
+  const Namespace& space = *blocks.namespaces.open(std::string(kKeyBytes, 'n'));
+  const uint32_t content_id = blocks.table.named_puts().take().at(0).put.content_id;
+  blocks.stripes.for_each([&](const LockedStripe& stripe) {
+    const BlockName other = blocks.stripes.name(key_of(2), space);
+    for (size_t i = 0; i < kBatchBlocksMax / kStripes; ++i)
+      blocks.table.named_puts().add(stripe, other, true, cluster.now());
+  });
+  cluster.run(100 * kSecond);
+  CHECK_FALSE(blocks.table.drop_late_copy({key_of(1), content_id, heard_at}, space));
+  CHECK(blocks.table.drop_late_copy({key_of(1), content_id, cluster.now()}, space));
 }
 
 TEST_CASE("repair waits for the silence, goes youngest first, and restores the count exactly") {

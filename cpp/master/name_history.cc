@@ -1,0 +1,79 @@
+#include "master/name_history.h"
+
+#include <algorithm>
+#include <map>
+
+namespace kvstore {
+
+NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answered_at, Nanos now) {
+  using enum wire::NamedPut::Kind;
+  News news;
+  const std::lock_guard lock(mutex_);
+  for (const auto& [digest, puts] : report.named_puts) {
+    if (digest.size() != kKeyBytes) continue;
+    wire::NamedPuts passed{digest, {}}, answered{digest, {}};
+    for (wire::NamedPut put : puts) {
+      put.at = wire::shifted(put.at, answered_at);
+      const auto later = put.is_put() || put.kind == kUpsert ? note_put(put) : std::nullopt;
+      if (later) {
+        answered.puts.push_back(*later);
+        put = {put.key, put.content_id, later->at, kReplaced};
+      }
+      if (put.kind == kReplaced) {
+        if (!note_replaced(put, digest, now)) continue;
+        put.at = now;
+      }
+      if (put.kind != kUpsert) passed.puts.push_back(put);
+    }
+    if (!passed.puts.empty()) news.for_others.push_back(std::move(passed));
+    if (!answered.puts.empty()) news.for_reporter.push_back(std::move(answered));
+  }
+  follow_copies(report, &news.for_reporter);
+  return news;
+}
+
+// Returns the later put that has replaced this one, if any. A delay can make a put look earlier than
+// it was; its node then keeps the value, and repeats the put.
+std::optional<wire::NamedPut> NameHistory::note_put(const wire::NamedPut& put) {
+  const bool is_upsert = put.kind == wire::NamedPut::Kind::kUpsert;
+  const Latest* const latest = latest_.find(put.key);
+  if (latest == nullptr || latest->at <= put.at) {
+    latest_.set(put.key, {put.content_id, is_upsert, put.at});
+  } else if (latest->content_id != put.content_id && !latest->is_upsert && !is_upsert) {
+    // Upserts are left out, because their clients agree on a winner and remove the other values.
+    return wire::NamedPut{put.key, latest->content_id, latest->at};
+  }
+  // A client may put the replaced value again, and then it may be copied again too.
+  const Replaced* const replaced = replaced_.find(put.key);
+  if (replaced != nullptr && replaced->content_id == put.content_id) replaced_.erase(put.key);
+  return std::nullopt;
+}
+
+// Returns false if a client has put the replaced value again since.
+bool NameHistory::note_replaced(const wire::NamedPut& put, const std::string& digest, Nanos now) {
+  const Latest* const latest = latest_.find(put.key);
+  if (latest != nullptr && latest->content_id == put.content_id && latest->at > put.at)
+    return false;
+  Replaced replaced{{}, put.content_id, now};
+  std::ranges::copy(digest, replaced.digest.begin());
+  replaced_.set(put.key, replaced);
+  return true;
+}
+
+void NameHistory::follow_copies(const wire::Report& report,
+                                std::vector<wire::NamedPuts>* news) const {
+  if (replaced_.empty()) return;
+  std::map<Digest, std::vector<wire::NamedPut>> by_digest;
+  for (const wire::StripeReport& stripe : report.stripes) {
+    for (const BlockKey& key : stripe.keys) {
+      if (const Replaced* const old = replaced_.find(key)) {
+        by_digest[old->digest].push_back(
+            {key, old->content_id, old->heard_at, wire::NamedPut::Kind::kReplaced});
+      }
+    }
+  }
+  for (auto& [digest, puts] : by_digest)
+    news->push_back({{digest.begin(), digest.end()}, std::move(puts)});
+}
+
+}  // namespace kvstore

@@ -1,0 +1,44 @@
+// NameHistory remembers what has last happened to recently put names, for NamedPutRelay. The index
+// cannot do that job: a node that was frozen or cut off reports late, and the value that replaced its
+// own may be gone by then. The memory is bounded, and the oldest names are forgotten.
+// Threads: any.
+#pragma once
+
+#include <mutex>
+
+#include "master/recent_keys.h"
+#include "wire/wire_cluster.h"
+
+namespace kvstore {
+
+class NameHistory {
+ public:
+  // All times are on this master's clock.
+  struct News {
+    std::vector<wire::NamedPuts> for_others, for_reporter;
+  };
+  // `answered_at` is when the master handled the node's previous message.
+  News on_report(const wire::Report& report, Nanos answered_at, Nanos now);
+
+ private:
+  using Digest = std::array<char, kKeyBytes>;
+  struct Latest {
+    uint32_t content_id = 0;
+    bool is_upsert = false;
+    Nanos at = 0;
+  };
+  struct Replaced {
+    Digest digest{};
+    uint32_t content_id = 0;
+    Nanos heard_at = 0;
+  };
+  std::optional<wire::NamedPut> note_put(const wire::NamedPut& put);
+  bool note_replaced(const wire::NamedPut& put, const std::string& digest, Nanos now);
+  void follow_copies(const wire::Report& report, std::vector<wire::NamedPuts>* news) const;
+
+  std::mutex mutex_;
+  RecentKeys<Latest, 65536> latest_;
+  RecentKeys<Replaced, 32768> replaced_;
+};
+
+}  // namespace kvstore
