@@ -20,8 +20,8 @@ constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;
 // wait for the members' lock, so one hold of it covers only kRecheckStepKeys of them.
 constexpr size_t kRecheckKeys = 16384, kRecheckStepKeys = 256;
 constexpr int kUsualReplicasMax = 3;
-// A drain fails after this many failed copies of the same block. The first copy of a pinned block
-// that fails at each node is not counted.
+// A drain fails after this many failed copies of the same block. Up to two copies of a pinned block
+// that fail at each node are not counted.
 constexpr uint8_t kDrainFailuresMax = 6;
 // A pinned block whose copy has failed this often avoids the nodes that have failed to take a pin.
 // One failure is no reason to give up the best node, which may be the only one on another host.
@@ -501,7 +501,7 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
 
 // A node can look like the best one and yet not take the block, for example if it is full of pins.
 // Such a node is chosen only if no other fits.
-Member* CopyScheduler::choose_destination(const Member& source, const UnderReplicatedBlock& block,
+Member* CopyScheduler::choose_destination(Member& source, const UnderReplicatedBlock& block,
                                           const Nodes& holders, DestinationChooser& chooser,
                                           Nanos now) {
   const auto best_without = [&](const std::set<NodeNumber>& avoided) {
@@ -514,7 +514,10 @@ Member* CopyScheduler::choose_destination(const Member& source, const UnderRepli
   };
   // A block that has only one try left gives it to the best node.
   if (block.kept && block.failures >= kFailuresBeforeDetour && block.passed_over_by.back() == 0) {
-    if (Member* const to = best_without(source.copies.drain.failed_at)) return to;
+    MemberCopies::Drain& drain = source.copies.drain;
+    if (Member* const to = best_without(drain.failed_at)) return to;
+    // A failure may have passed, so each node gets a second turn.
+    if (!std::exchange(drain.has_started_over, true)) drain.failed_at.clear();
   } else if (const auto at = refusals_.find(block.key); block.was_used && at != refusals_.end()) {
     if (Member* const to = best_without(at->second.nodes)) return to;
     at->second.nodes.clear();

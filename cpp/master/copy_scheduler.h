@@ -127,7 +127,7 @@ class CopyScheduler {
   bool has_destination(const Member& source, const Nodes& holders) const;
   void recheck(std::span<const BlockKey> keys);
   void order_queued(Member& source, Nanos now);
-  Member* choose_destination(const Member& source, const UnderReplicatedBlock& block,
+  Member* choose_destination(Member& source, const UnderReplicatedBlock& block,
                              const Nodes& holders, DestinationChooser& chooser, Nanos now);
   void order_pins(Member& source, const UnderReplicatedBlock& block, const Nodes& holders);
   void rescan_other_holders(std::span<const BlockKey> keys, NodeNumber source);

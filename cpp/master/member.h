@@ -127,6 +127,7 @@ struct MemberCopies {
     bool copied = false, failed = false;
     bool pin_failed = false;           // It is true if the latest round gave up on a pinned block.
     std::set<NodeNumber> failed_at{};  // Each of these nodes has failed to take a pinned block.
+    bool has_started_over = false;     // It is true once `failed_at` has been emptied.
     wire::DrainProgress progress{};
   } drain;
 };

@@ -13,10 +13,18 @@ NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answe
     if (digest.size() != kKeyBytes) continue;
     wire::NamedPuts passed{digest, {}}, answered{digest, {}};
     for (wire::NamedPut put : puts) {
+      if (put.kind == kStays) {
+        forget_replaced(put);
+        continue;
+      }
       put.at = wire::shifted(put.at, answered_at);
+      const bool is_repeated = put.kind == kRepeated;
+      if (is_repeated) put.kind = kPut;
       const auto later = put.is_put() || put.kind == kUpsert ? note_put(put) : std::nullopt;
       if (later) {
         answered.puts.push_back(*later);
+        if (is_repeated) continue;
+        answered.puts.push_back({put.key, put.content_id, now, kReplaced});
         put = {put.key, put.content_id, later->at, kReplaced};
       }
       if (put.kind == kReplaced) {
@@ -32,21 +40,23 @@ NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answe
   return news;
 }
 
-// Returns the later put that has replaced this one, if any. A delay can make a put look earlier than
-// it was; its node then keeps the value, and repeats the put.
+// Returns the later put that seems to have replaced this one, if any.
 std::optional<wire::NamedPut> NameHistory::note_put(const wire::NamedPut& put) {
-  const bool is_upsert = put.kind == wire::NamedPut::Kind::kUpsert;
   const Latest* const latest = latest_.find(put.key);
   if (latest == nullptr || latest->at <= put.at) {
-    latest_.set(put.key, {put.content_id, is_upsert, put.at});
-  } else if (latest->content_id != put.content_id && !latest->is_upsert && !is_upsert) {
-    // Upserts are left out, because their clients agree on a winner and remove the other values.
+    latest_.set(put.key, {put.content_id, put.kind == wire::NamedPut::Kind::kUpsert, put.at});
+  } else if (latest->content_id != put.content_id && !latest->is_upsert) {
+    // A later upsert is left out, because its client agrees on a winner and removes the other values.
     return wire::NamedPut{put.key, latest->content_id, latest->at};
   }
-  // A client may put the replaced value again, and then it may be copied again too.
+  forget_replaced(put);
+  return std::nullopt;
+}
+
+// A client may put the replaced value again, and then it may be copied again too.
+void NameHistory::forget_replaced(const wire::NamedPut& put) {
   const Replaced* const replaced = replaced_.find(put.key);
   if (replaced != nullptr && replaced->content_id == put.content_id) replaced_.erase(put.key);
-  return std::nullopt;
 }
 
 // Returns false if a client has put the replaced value again since.

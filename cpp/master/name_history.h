@@ -1,6 +1,10 @@
 // NameHistory remembers what has last happened to recently put names, for NamedPutRelay. The index
 // cannot do that job: a node that was frozen or cut off reports late, and the value that replaced its
 // own may be gone by then. The memory is bounded, and the oldest names are forgotten.
+//
+// The history can be wrong: a delay makes a put look earlier than it was, and a master misses the puts
+// that another master hears of. So every node that has a replaced value is told, and one at which a
+// client has put the value has the last word (kStays).
 // Threads: any.
 #pragma once
 
@@ -34,6 +38,7 @@ class NameHistory {
   };
   std::optional<wire::NamedPut> note_put(const wire::NamedPut& put);
   bool note_replaced(const wire::NamedPut& put, const std::string& digest, Nanos now);
+  void forget_replaced(const wire::NamedPut& put);
   void follow_copies(const wire::Report& report, std::vector<wire::NamedPuts>* news) const;
 
   std::mutex mutex_;

@@ -167,8 +167,12 @@ std::optional<wire::Report> Reporter::next_report(Nanos now) {
   wire::Report report = std::move(connection_.unsent.front());
   connection_.unsent.pop_front();
   describe(&report, now);
-  if (connection_.unsent.empty() && !connection_.resyncs)
-    report.named_puts = named_puts_of(connection_.named_puts, connection_.answered_at);
+  // The answers go first, because the node may have dropped one of their values since.
+  report.named_puts = std::exchange(connection_.named_answers, {});
+  if (connection_.unsent.empty() && !connection_.resyncs) {
+    std::ranges::move(named_puts_of(connection_.named_puts, connection_.answered_at),
+                      std::back_inserter(report.named_puts));
+  }
   report.disks_full = agent_.options.disks_full->load();
   if (accepts_eviction_plans() && !node_.replication().draining()) {
     report.planned_bytes = node_.segment().bytes();
@@ -210,7 +214,8 @@ void Reporter::begin_round(Nanos now) {
   if (now - counted_at_ > timing.member.heartbeat || (!changes.empty() && changes.front().whole))
     count(now);
   const bool urgent = sent.version >= 2 && usage_is_urgent();
-  const bool due = urgent || !applied.empty() || !sent.named_puts.empty() || is_report_due(now);
+  const bool has_names = !sent.named_puts.empty() || !sent.named_answers.empty();
+  const bool due = urgent || !applied.empty() || has_names || is_report_due(now);
   const auto namespaces = node_.blocks().namespaces.all_if_changed(&sent.namespaces_reported);
   std::vector<wire::Prompt> prompts = take_prompts();
   if (changes.empty() && namespaces.empty() && prompts.empty() && !due) return;
@@ -410,8 +415,10 @@ bool Reporter::on_reply(wire::Reported reply, Nanos now) {
   sent.versions_seen = reply.updates_seen;
   apply(reply.namespaces, reply.missed, now);
   end_timed_pins(reply.ends_timed_pins);
-  for (const wire::NamedPuts& named : reply.named_puts)
-    agent_.restoration.on_puts(named, sent.asked_at);
+  for (const wire::NamedPuts& named : reply.named_puts) {
+    wire::NamedPuts answers = agent_.restoration.on_puts(named, sent.asked_at);
+    if (!answers.puts.empty()) sent.named_answers.push_back(std::move(answers));
+  }
   if (reply.member_records != 0) node_.replication().member_records.store(reply.member_records);
   bool has_work = agent_.restoration.on_registered(reply, now);
   const bool caught_up = sent.version >= 4 ? reply.recorded : reply.knows_versions;

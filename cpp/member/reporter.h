@@ -61,6 +61,8 @@ class Reporter {
     wire::CopyDelta delta;
     // These puts are sent with `delta`, and kept until the master has answered.
     std::vector<NamedPutLog::Put> named_puts;
+    // The next report answers this master's news of replaced values.
+    std::vector<wire::NamedPuts> named_answers;
     // These are the times of the latest report, of the latest report that got a reply, and of the
     // master's latest message.
     Nanos asked_at = 0, heard_at = 0, answered_at = 0;

@@ -37,7 +37,11 @@ bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos heard_at
     if (!durable_.try_emplace(each.name, false).second) continue;
     const bool before_pins = node_.is_restoring();
     if (before_pins && each.unpins) node_.blocks().replicas.doubts_pins.store(true);
-    each.has_puts() ? on_puts(puts_in(each), heard_at, false) : apply(each, now);
+    if (each.has_puts()) {
+      on_puts(puts_in(each), heard_at, false);
+    } else {
+      apply(each, now);
+    }
     // If the node is still restoring its old pins, it could bring back a pin that we have just
     // removed. In that case, save the unpin request and repeat it later.
     undurable_.push_back(
@@ -46,9 +50,10 @@ bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos heard_at
   return true;
 }
 
-void Restoration::on_puts(const wire::NamedPuts& named, Nanos base, bool is_dated) {
+wire::NamedPuts Restoration::on_puts(const wire::NamedPuts& named, Nanos base, bool is_dated) {
+  wire::NamedPuts answers{named.digest, {}};
   const Namespace* const space = node_.blocks().namespaces.find(named.digest);
-  if (space == nullptr) return;
+  if (space == nullptr) return answers;
   const RoomChange change(node_);
   using enum wire::NamedPut::Kind;
   BlockTable& table = node_.blocks().table;
@@ -56,7 +61,12 @@ void Restoration::on_puts(const wire::NamedPuts& named, Nanos base, bool is_date
   for (wire::NamedPut put : named.puts) {
     put.at = wire::shifted(put.at, base);
     if (put.kind == kPin) table.take_pin(put, *space);
-    if (put.kind == kReplaced) has_dropped |= table.drop_late_copy(put, *space);
+    if (put.kind == kReplaced) {
+      const BlockTable::LateCopy copy = table.drop_late_copy(put, *space);
+      has_dropped |= copy == BlockTable::LateCopy::kDropped;
+      if (copy == BlockTable::LateCopy::kWasPut)
+        answers.puts.push_back({put.key, put.content_id, 0, kStays});
+    }
     if (!put.is_put()) continue;
     node_.warm_restart().note_put(put, *space);
     const BlockTable::Replaced replaced = table.drop_older_value(put, *space, is_dated);
@@ -67,6 +77,7 @@ void Restoration::on_puts(const wire::NamedPuts& named, Nanos base, bool is_date
       table.named_puts().queue({space, {put.key, put.content_id, put.at, kPin}});
   }
   if (has_dropped) node_.room_freed();
+  return answers;
 }
 
 void Restoration::apply(const wire::Missed& missed, Nanos now) {

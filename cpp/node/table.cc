@@ -483,7 +483,7 @@ BlockTable::Replaced BlockTable::drop_older_value(const wire::NamedPut& put, con
   if (arrival.at >= put.at && arrival.is_put) {
     // The other value is the older one, and its node may not have heard of this one.
     if (!std::exchange(arrival.is_repeated, true))
-      named_puts_.queue({&space, {put.key, own, arrival.at}});
+      named_puts_.queue({&space, {put.key, own, arrival.at, wire::NamedPut::Kind::kRepeated}});
     return Replaced::kNothing;
   }
   // A value was put no later than its last use. If that leaves the order open, both values go.
@@ -497,17 +497,19 @@ BlockTable::Replaced BlockTable::drop_older_value(const wire::NamedPut& put, con
   return was_kept ? Replaced::kKeptValue : Replaced::kValue;
 }
 
-bool BlockTable::drop_late_copy(const wire::NamedPut& replaced, const Namespace& space) {
+BlockTable::LateCopy BlockTable::drop_late_copy(const wire::NamedPut& replaced,
+                                                const Namespace& space) {
   const BlockName name = stripes_.name(replaced.key, space);
   const auto [stripe, id] = stripes_.find(name);
   const auto value = value_of(stripe, id, name);
-  if (!value || value->content_id != replaced.content_id) return false;
+  if (!value || value->content_id != replaced.content_id) return LateCopy::kNone;
+  const NamedPutLog::Arrival& arrival = named_puts_.last_arrival(stripe, name);
+  if (arrival.is_put) return LateCopy::kWasPut;
   // A client may have put the value again without this master's knowledge. Once the news is older than
   // a copy can take, it therefore hits only what is known to have come as a copy in that time.
-  const NamedPutLog::Arrival& arrival = named_puts_.last_arrival(stripe, name);
   const Nanos judged_at = arrival.fingerprint == name.fingerprint() ? arrival.at : monotonic_now();
-  return !arrival.is_put && judged_at - 2 * timing.copies.copy_ttl <= replaced.at &&
-         erase(stripe, id, name);
+  const bool is_late_copy = judged_at - 2 * timing.copies.copy_ttl <= replaced.at;
+  return is_late_copy && erase(stripe, id, name) ? LateCopy::kDropped : LateCopy::kNone;
 }
 
 void BlockTable::take_pin(const wire::NamedPut& put, const Namespace& space) {

@@ -157,7 +157,8 @@ class BlockTable {
   // Gives this value a persistent pin, unless a client has removed or unpinned its name meanwhile.
   void take_pin(const wire::NamedPut& put, const Namespace& space);
   // Drops this value if it has come from another node while a put was replacing it there.
-  bool drop_late_copy(const wire::NamedPut& replaced, const Namespace& space);
+  enum class LateCopy : uint8_t { kNone, kDropped, kWasPut };
+  LateCopy drop_late_copy(const wire::NamedPut& replaced, const Namespace& space);
   bool removed_since(const BlockKey& key, const Namespace& space, Nanos time);
   NamedPutLog& named_puts() { return named_puts_; }
   // Removes all blocks of the namespace without changing its version, and returns their number.

@@ -6,7 +6,8 @@ import pytest
 from barrier import barrier
 from builders import block, is_block
 from nodes import until
-from stored import SECRET, Stored, members
+from relay import Relay
+from stored import SECRET, Stored, call, members, on_etcd
 
 import kvstore
 
@@ -165,6 +166,69 @@ def test_an_earlier_put_that_is_reported_late_does_not_outlive_the_later_value(c
         late.kill()
     until(lambda: generation_at(store, CHANGED) is None)
     assert generation_at(store, UNTOUCHED) == 1
+
+
+def test_an_upsert_that_is_reported_late_gives_way_to_a_later_put(cluster, monkeypatch):
+    monkeypatch.setenv("KVSTORE_TOKEN_FILE", cluster.token_file)
+    link = cluster.enter_context(Relay(cluster.address))
+    early, objects = cluster.node("a", master=link.address), cluster.objects()
+    assert objects.upsert("other", b"value") == 0
+    link.refuse()
+    link.cut()
+    assert objects.upsert("name", b"first") == 0
+    late = cluster.node("b")
+    time.sleep(1)
+    assert cluster.objects(late.address).put("name", b"second") == 0
+    time.sleep(1)  # The master hears of the later put first.
+    link.refuse(False)
+    at_early = cluster.objects(early.address)
+    until(lambda: not at_early.is_exist("name"))
+    assert at_early.get("other") == b"value"
+    assert cluster.objects().get("name") == b"second"
+
+
+def restart_warm(cluster, node):
+    assert node.stop() == 0
+    cluster.start(node)
+    time.sleep(1)  # A master would have the value dropped within this time.
+
+
+def test_a_put_right_after_a_removal_does_not_count_as_replaced(cluster):
+    """The slow link makes each put at `far` look earlier than the put at `near` before it."""
+    link = cluster.enter_context(Relay(cluster.address, delay_s=0.05))
+    far, near = cluster.node("far", kept=True, master=link.address), cluster.node("near")
+    at_far, at_near = store_at(cluster, far), store_at(cluster, near)
+    for number in range(10):
+        put(at_near, number, 1)
+        at_near.remove([str(number)])
+        put(at_far, number, 2)
+    time.sleep(2)
+    restart_warm(cluster, far)
+    assert [generation_at(store_at(cluster, far), number) for number in range(10)] == [2] * 10
+
+
+@on_etcd
+def test_a_master_that_has_missed_a_put_does_not_have_its_value_dropped(cluster):
+    def leads(master):
+        return call(master.address, SECRET, {"do": "list"})["master"]["leads"]
+
+    holder, other = cluster.node("holder", kept=True), cluster.node("other")
+    store = store_at(cluster, holder)
+    until(lambda: any(map(leads, cluster.masters)))
+    time.sleep(1)  # The nodes report their puts to the leader once they know it.
+    standby, leader = sorted(cluster.masters, key=leads)
+    put(store, CHANGED, 1)
+    time.sleep(0.5)
+    put(store_at(cluster, other), CHANGED, 2)
+    until(lambda: generation_at(store, CHANGED) is None)
+    time.sleep(0.5)  # The leader hears that the first value was replaced.
+    with leader.paused():
+        until(lambda: leads(standby))
+    time.sleep(2)
+    put(store, CHANGED, 1)
+    time.sleep(1)
+    restart_warm(cluster, holder)
+    assert generation_at(store_at(cluster, holder), CHANGED) == 1
 
 
 @pytest.mark.parametrize("first_node", [0, 1])

@@ -78,6 +78,9 @@ class SmallCluster : public Cluster {
   }
   wire::DrainStage drain_to_end(size_t at) {
     drain(at, 0);
+    return end_of_drain(at);
+  }
+  wire::DrainStage end_of_drain(size_t at) {
     for (int step = 0;; run(kSecond / 10)) {
       const wire::DrainStage stage = node(at).replication().drain().progress.stage;
       if (stage != wire::DrainStage::kRunning) return stage;
@@ -103,9 +106,11 @@ TEST_CASE("a put that is reported late gives way to a later one whose value is g
   SmallCluster cluster(2);
   const std::string name = "a name";
   Nanos silence = 2 * kSecond;
+  bool of_upsert = false;
   SUBCASE("on the same connection") {}
+  SUBCASE("also if it is an upsert") { of_upsert = true; }
   SUBCASE("after the node has rejoined") { silence = 100 * kSecond; }
-  for (const uint32_t block : {1, 2}) cluster.put(0, block, 1, 1, {&name, 1});
+  for (const uint32_t block : {1, 2}) cluster.put(0, block, 1, 1, {&name, 1}, of_upsert);
   cluster.freeze(0, silence);
   cluster.run(kSecond / 2);
   cluster.put(1, 1, 1, 2, {&name, 1});
@@ -210,8 +215,9 @@ TEST_CASE("old news of a replaced value spares a value whose arrival the node ha
       blocks.table.named_puts().add(stripe, other, true, cluster.now());
   });
   cluster.run(100 * kSecond);
-  CHECK_FALSE(blocks.table.drop_late_copy({key_of(1), content_id, heard_at}, space));
-  CHECK(blocks.table.drop_late_copy({key_of(1), content_id, cluster.now()}, space));
+  using enum BlockTable::LateCopy;
+  CHECK(blocks.table.drop_late_copy({key_of(1), content_id, heard_at}, space) == kNone);
+  CHECK(blocks.table.drop_late_copy({key_of(1), content_id, cluster.now()}, space) == kDropped);
 }
 
 TEST_CASE("repair waits for the silence, goes youngest first, and restores the count exactly") {
@@ -515,6 +521,21 @@ TEST_CASE("a drain takes a pin to a full node if the copies to all others keep f
   cluster.put(0, 0, 1);
   cluster.keep(0, 0);
   CHECK(cluster.drain_to_end(0) == wire::DrainStage::kDone);
+  CHECK(cluster.replicas(0) == 2);
+}
+
+TEST_CASE("a drain returns to the only node that can take a pin after it has failed once") {
+  SmallCluster cluster(6);
+  cluster.flood(1, 100);
+  cluster.run(10 * kSecond);
+  for (size_t other = 1; other < 6; ++other) cluster.cut(0, other);
+  cluster.put(0, 0, 1);
+  cluster.keep(0, 0);
+  cluster.drain(0, 0);
+  // The eighth order comes when the block has failed at all five nodes, and twice more.
+  for (int step = 0; cluster.num_ordered < 8; cluster.run(kMillisecond)) REQUIRE(++step < 300'000);
+  cluster.cut(0, 1, cluster.now());
+  CHECK(cluster.end_of_drain(0) == wire::DrainStage::kDone);
   CHECK(cluster.replicas(0) == 2);
 }
 

@@ -52,7 +52,7 @@ class Stored(ExitStack):
         if kept:
             options["keep_pool"] = self.enter_context(Holder(self.folder)).path
         options |= {"dram": 16 * MIB, "metrics": "127.0.0.1:0", "stop_s": TIMEOUT_S}
-        options |= {"master": self.address, "token_file": self.token_file}
+        options = {"master": self.address, "token_file": self.token_file, **options}
         node = NodeProcess(self.folder, host=on_host(self.folder, host), **options)
         self.callback(node.kill)
         self.nodes.append(node)
