@@ -131,8 +131,8 @@ auto LongPrefixes<Map>::locate_parts(KeySpan prefix, std::span<const size_t> dep
 // ---- long prefixes -----------------------------------------------------------------------------
 
 template <class Map>
-auto LongPrefixes<Map>::touch_long(const PutRequest& request,
-                                   const CallLimits& limits) -> std::optional<LongPrefix> {
+auto LongPrefixes<Map>::touch_long(const PutRequest& request, const CallLimits& limits)
+    -> std::optional<LongPrefix> {
   if (!request.has_long_prefix() || !map_.all_speak(4)) return std::nullopt;
   std::unique_lock lock(mutex_);
   auto known = prefixes_.extract(request.prefix_id());

@@ -100,7 +100,7 @@ bool Handshaker::move_to_unix_socket(Handshake* opened, const Previous& previous
   }
   if (local->welcome().header_bytes > 0) {
     opened->control = std::move(local);
-    opened->address = near;
+    opened->address = std::move(near);
   }
   return true;
 }

@@ -173,7 +173,7 @@ bool DiskFile::open_locked(const std::string& folder, Failure* failure) {
 }
 
 bool DiskFile::allocate(uint64_t bytes, Failure* failure) {
-  struct stat found {};
+  struct stat found{};
   if (fstat(descriptor_, &found) != 0)
     return device_failed(failure, path_ + ": cannot be read", errno);
   const auto size = static_cast<off_t>(bytes);
@@ -183,7 +183,7 @@ bool DiskFile::allocate(uint64_t bytes, Failure* failure) {
     return device_failed(failure, path_ + ": cannot be truncated", errno);
   // Free space is checked before fallocate(), which on some file systems fills the whole disk
   // before it fails. The check is skipped if the file system reports no size.
-  struct statvfs disk {};
+  struct statvfs disk{};
   const uint64_t had = static_cast<uint64_t>(found.st_blocks) * 512;
   const bool fits = fstatvfs(descriptor_, &disk) != 0 || disk.f_blocks == 0 ||
                     disk.f_bavail * disk.f_frsize + had >= bytes;

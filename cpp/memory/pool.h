@@ -188,7 +188,7 @@ class Pool {
   // FrameList is an intrusive doubly linked list of frames. `links` says which field of Frame
   // stores the previous and next frame.
   struct FrameList {
-    Neighbours Frame::*links;
+    Neighbours Frame::* links;
     uint32_t head = UINT32_MAX;
     uint32_t size = 0;
   };

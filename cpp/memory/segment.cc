@@ -36,7 +36,7 @@ constexpr unsigned kHuge2MiB = 21U << 26;
 
 bool is_hugetlb(int fd) {
   constexpr uint32_t kHugetlbfsMagic = 0x958458F6;
-  struct statfs found {};
+  struct statfs found{};
   return fstatfs(fd, &found) == 0 && static_cast<uint32_t>(found.f_type) == kHugetlbfsMagic;
 }
 
@@ -159,7 +159,7 @@ bool Segment::make_file(std::string* error) {
 // In a warm restart, reuses the previous process's memfd. That memory is already allocated, so the
 // memory limits are not checked.
 bool Segment::keep_file(std::string* error) {
-  struct stat found {};
+  struct stat found{};
   data_fd_ = fcntl(options_.kept_fd, F_DUPFD_CLOEXEC, 0);
   if (data_fd_ < 0 || fstat(data_fd_, &found) != 0) {
     *error = with_errno("cannot open the kept pool");

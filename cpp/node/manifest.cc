@@ -26,7 +26,7 @@ struct ManifestStart {
 };
 
 struct flock byte_lock(short type, uint64_t number) {
-  struct flock lock {};
+  struct flock lock{};
   lock.l_type = type;
   lock.l_whence = SEEK_SET;
   lock.l_start = static_cast<off_t>(number);
@@ -67,7 +67,7 @@ Descriptor ManifestWriter::finish(std::string* error) {
 
 std::unique_ptr<Manifest> Manifest::claim(const Descriptor& file, std::string* why) {
   *why = "its manifest is damaged";
-  struct stat found {};
+  struct stat found{};
   if (fstat(file.fd(), &found) != 0) return nullptr;
   const auto bytes = static_cast<uint64_t>(found.st_size);
   if (bytes < sizeof(ManifestStart)) return nullptr;
@@ -101,7 +101,7 @@ Manifest::Cursor Manifest::records() const {
 }
 
 uint64_t inode_of(int fd) {
-  struct stat found {};
+  struct stat found{};
   return fstat(fd, &found) == 0 ? found.st_ino : 0;
 }
 

@@ -362,7 +362,7 @@ void ArrayReader::read_torch(py::handle object, const Place& place, ArrayView* v
   if (dtype_name_ && !dtype.is(last_dtype_)) {
     const std::string name = py::str(dtype);  // The name has the form "torch.bfloat16".
     check_dtype(name.substr(name.find('.') + 1), place);
-    last_dtype_ = dtype;
+    last_dtype_ = std::move(dtype);
   }
   // The storage owns the memory. A tensor can let go of it, for example by `tensor.data = other`.
   exports_->hold(std::move(storage));

@@ -203,7 +203,7 @@ void Transfers::cancel(Transfer& transfer) {
       queues_[static_cast<size_t>(transfer.is_save ? Kind::kSave : Kind::kLoad)].waiting;
   const auto at = std::ranges::find(waiting, &transfer, [](auto& each) { return each.get(); });
   if (at == waiting.end()) return;
-  const std::shared_ptr<Transfer> queued = *at;
+  const std::shared_ptr<Transfer> queued = std::move(*at);
   waiting.erase(at);
   if (!transfer.is_save) --loads_waiting_[transfer.size_class];
   running_.push_back(queued);

@@ -380,7 +380,7 @@ PeerProcess peer_process(int fd) {
   bytes = sizeof pidfd;
   if (getsockopt(fd, SOL_SOCKET, SO_PEERPIDFD, &pidfd, &bytes) != 0 && known.pid > 0)
     pidfd = static_cast<int>(syscall(SYS_pidfd_open, known.pid, 0));
-  struct stat status {};
+  struct stat status{};
   if (pidfd < 0 || fstat(pidfd, &status) != 0) return process;
   process.pid = known.pid;
   process.inode = status.st_ino;

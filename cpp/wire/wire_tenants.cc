@@ -69,7 +69,7 @@ std::string described_namespace_id(std::string_view record) {
   std::string digest;
   for (std::string_view hex = fields[kWeightsField]; hex.size() >= 2; hex.remove_prefix(2)) {
     uint8_t byte = 0;
-    std::from_chars(hex.data(), hex.data() + 2, byte, 16);
+    std::from_chars(&hex[0], &hex[0] + 2, byte, 16);
     digest += static_cast<char>(byte);
   }
   return digest;

@@ -535,7 +535,9 @@ TEST_CASE("split blocks stay right while threads put, get and remove them") {
       if (turn % 4 == 0) tiers.store->apply(KeyOperation::kRemove, keys_of(random() % 60, 1));
     }
   };
-  { const std::jthread one(work, 1), two(work, 2), three(work, 3); }
+  {
+    const std::jthread one(work, 1), two(work, 2), three(work, 3);
+  }
   tiers.save();
   CHECK(tiers.node->ssd()->usage().blocks > 15);  // Only one whole block would fit into a region.
   CHECK(tiers.node->blocks().table.counters().corrupt.load() == 0);
