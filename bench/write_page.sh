@@ -3,7 +3,7 @@
 #   bash bench/write_page.sh TRACES SSD_FOLDER
 # KVSTORE_ENGINES names the folder of examples/setup_engines_cpu.sh, with both releases of Mooncake,
 # and KVSTORE_VLLM_PYTHON names the newest vLLM's Python. fio and Redis must be installed,
-# and so must the Python packages redis, hiredis and matplotlib.
+# and so must the Python packages redis, hiredis and matplotlib. Mooncake 0.3.13 needs Python 3.13 or older.
 # A workload that fails keeps its old tables; the script goes on, and names it at the end.
 set -u
 traces=$(realpath "${1:?name the folder with the traces}") ssd=$(realpath "${2:?name a folder on an SSD}")

@@ -1,16 +1,21 @@
 #!/usr/bin/env bash
-# vLLM, SGLang, LMCache and Mooncake without a GPU: 4 GB, some minutes. To try things out and for the tests.
+# vLLM, SGLang, LMCache and Mooncake without a GPU: 7 GB, some minutes. To try things out and for the tests.
 #   bash examples/setup_engines_cpu.sh FOLDER [vllm | sglang | sglang-VERSION | lmcache | mooncake | mooncake-0.3.14 | nixl | routers]...
 # FOLDER/vllm becomes a Python environment, unless it is one. The others pin packages against each
 # other, so each gets a folder beside it, to be named in PYTHONPATH: FOLDER/sglang, /lmcache, /mooncake.
 # Mooncake needs three libraries of the system (Debian: libibverbs1 librdmacm1 libnuma1).
 # Its release 0.3.14 needs ibverbs-providers and micromamba too.
+# SGLang and Mooncake 0.3.13 have builds up to Python 3.13. On 3.14, SGLang runs without its Rust modules.
 set -euo pipefail
 folder=${1:?the folder to install in}
 shift
-[ $# -gt 0 ] || set -- sglang lmcache mooncake
 export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_QUIET=${PIP_QUIET:-1}
 [ -d "$folder/vllm/interpreter" ] || bash "$(dirname "$0")/vllm/setup_cpu.sh" "$folder/vllm"
+minor=$("$folder/vllm/bin/python" -c 'import sys; print(sys.version_info.minor)')
+if [ $# = 0 ]; then
+  set -- sglang lmcache mooncake
+  ((minor <= 13)) || { set -- sglang lmcache; echo "Mooncake 0.3.13 is left out: it has no build for Python 3.$minor"; }
+fi
 
 add() {  # add NAME PIP_ARGUMENTS...
   "$folder/vllm/bin/python" -m pip install --no-compile --no-warn-conflicts --upgrade --target "$folder/$1" "${@:2}"
@@ -23,8 +28,8 @@ for engine in "$@"; do
     sglang | sglang-*)
       version=${engine#sglang-}
       [ "$engine" != sglang ] || version=1.0.1
-      add "$engine" --no-deps "sglang==$version" orjson 'meteorjson<4' gguf pybase64 setproctitle uvloop \
-        zstandard soundfile==0.13.1
+      add "$engine" --no-deps --python-version "3.$((minor < 13 ? minor : 13))" "sglang==$version"
+      add "$engine" --no-deps orjson 'meteorjson<4' gguf pybase64 setproctitle uvloop zstandard soundfile==0.13.1
       add "$engine" IPython
       (cd "$folder/$engine" && rm -rf triton triton-* && ln -s ../vllm/interpreter/triton* .)
       ;;

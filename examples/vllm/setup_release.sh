@@ -56,4 +56,5 @@ fi
 for_gpus='torch|nvidia|flashinfer|pynv|nvtx|tilelang|apache-tvm|fastsafetensors|instanttensor|quack|tokenspeed|humming|xgrammar'
 sed -n 's/^Requires-Dist: //p' "$about/METADATA" | grep -viE "extra ==|^($for_gpus)" >"$folder/requirements.txt"
 pip install --no-compile --no-warn-conflicts --upgrade -r "$folder/requirements.txt" torch==2.13.0
+pip uninstall -y triton  # torch's CUDA build has brought it again.
 "$folder/bin/python" -c 'import vllm; print("vLLM", vllm.__version__, "is ready")'
