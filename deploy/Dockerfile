@@ -3,7 +3,7 @@
 # If that image runs as a user other than root, name it by --build-arg BASE_USER=NAME.
 # With --build-arg WHEEL=ready nothing is compiled: it takes what deploy/build_wheel.sh has put in dist/.
 # An RDMA NIC needs UCX 1.16 or later, which Debian has from 13 (trixie) on.
-ARG BASE=python:3.12-slim-trixie
+ARG BASE=python:3.15-slim-trixie
 
 FROM ${BASE} AS built
 ARG WHEEL=compile

@@ -12,7 +12,7 @@ fail() {
 
 version=${1:-$(python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')}
 [[ $# -le 2 && $version =~ ^3\.[1-9][0-9]$ ]] ||
-  fail "usage: bash deploy/build_wheel.sh [PYTHON_VERSION [FOLDER]], with a version such as 3.12"
+  fail "usage: bash deploy/build_wheel.sh [PYTHON_VERSION [FOLDER]], with a version such as 3.15"
 machine=$(uname -m)
 case $(uname -s)-$machine in
   Linux-x86_64) platform=linux-64 ;;

@@ -23,7 +23,7 @@ jobs:
       matrix:
         part: [python, native, engines]
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 8g # The tests make network namespaces and mounts.
     env:
       KVSTORE_CI_CACHE: /var/cache/kvstore-ci

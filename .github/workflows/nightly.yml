@@ -19,7 +19,7 @@ jobs:
       matrix:
         part: [tables, engines, between, peers, soaks, races, drill, simulation, versions, hosts, rdma, kubernetes, wheel, packages, aarch64]
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --shm-size 8g # The tests make network namespaces and mounts.
     steps:
       - uses: actions/checkout@v4

@@ -156,8 +156,8 @@ class HostBlocks:
         if not self._node_reachable:
             self._queue_rechecks(self._store.watch([]).changed)
         blocks = list(self._to_recheck)
-        keys = np.frombuffer(b"".join(block.keys for block in blocks), np.uint8)
-        keys, step = keys.reshape(-1, KEY_BYTES), kvstore.BATCH_BLOCKS_MAX
+        joined = np.frombuffer(b"".join(block.keys for block in blocks), np.uint8)
+        keys, step = joined.reshape(-1, KEY_BYTES), kvstore.BATCH_BLOCKS_MAX
         answers = [self._store.watch(keys[at : at + step]) for at in range(0, len(keys) or 1, step)]
         tiers, at = b"".join(answer.tiers.tobytes() for answer in answers), 0
         for block in blocks:
