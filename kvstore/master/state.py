@@ -112,10 +112,11 @@ class FileState:
         self._path = Path(os.path.realpath(path))
         try:
             self._lock()
-            exists = self._path.exists()
-            self._write(
-                _read(json.loads(self._path.read_bytes())) if exists else Synced({}, {}, {})
-            )
+            try:  # From Python 3.14 on, `exists` would take any I/O error for a missing file.
+                state = _read(json.loads(self._path.read_bytes()))
+            except FileNotFoundError:
+                state = Synced({}, {}, {})
+            self._write(state)
         except (OSError, StateUnavailable) as error:
             raise InvalidArgument(f"--state {path}: {error}") from None
         except (ValueError, KeyError, TypeError, AttributeError):

@@ -23,6 +23,7 @@ import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore import _core
 from kvstore.cli.main import app
 from kvstore.master.access import FOR_TENANTS
+from kvstore.master.state import FileState
 from kvstore.tokens import tenant_token
 
 SECRET = b"the token of this cluster"
@@ -373,3 +374,10 @@ def test_quotas_need_a_place_and_a_state_file_must_be_one(tmp_path):
         result = CliRunner().invoke(app, ["master", "--listen", "127.0.0.1:0", *flags])
         assert (result.exit_code, said in result.output) == (2, True), result.output
     assert (tmp_path / "precious").read_text() == "[1]"
+
+
+def test_a_state_file_that_cannot_be_read_is_not_taken_for_a_missing_one(tmp_path):
+    (path := tmp_path / "state").symlink_to(path)
+    with pytest.raises(kvstore.InvalidArgument, match="levels of symbolic links"):
+        FileState(path)
+    assert path.is_symlink()
