@@ -212,7 +212,7 @@ def adapter_loads():
     """Returns this process's running count of LoRA adapter loads."""
     from kvstore.integrations.vllm.worker.lora import DIGESTS
 
-    return next(copy.copy(DIGESTS._numbers))
+    return int(repr(DIGESTS._numbers).strip("count()"))
 
 
 def weights_differ(folder, version=None, **changes):
