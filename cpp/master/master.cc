@@ -393,7 +393,9 @@ wire::Replicating Master::replicate(const wire::Replicate& request, Nanos now) {
 void Master::set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until,
                             Nanos now) {
   const auto lock = members_.lock();
-  if (leadership.set(term, leads_until, knows_versions_until, now)) copies_.begin_term();
+  if (!leadership.set(term, leads_until, knows_versions_until, now)) return;
+  copies_.begin_term();
+  named_puts_.begin_term();
 }
 
 wire::HitStatsReply Master::read_hit_stats(bool own, Nanos now, const std::string& tenant) const {

@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <map>
 
+#include "values/timing.h"
+
 namespace kvstore {
 
 NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answered_at, Nanos now) {
@@ -19,7 +21,11 @@ NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answe
       }
       put.at = wire::shifted(put.at, answered_at);
       const bool is_repeated = put.kind == kRepeated;
-      if (is_repeated) put.kind = kPut;
+      // While the node held an upsert back, there may have been a put of which this master has not
+      // heard. A report that has only waited here is different: it may name the loser of two upserts.
+      const bool is_late_upsert =
+          put.kind == kUpsert && put.at < answered_at - timing.member.heartbeat;
+      if (is_repeated || is_late_upsert) put.kind = kPut;
       const auto later = put.is_put() || put.kind == kUpsert ? note_put(put) : std::nullopt;
       if (later) {
         answered.puts.push_back(*later);
@@ -38,6 +44,11 @@ NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answe
   }
   follow_copies(report, &news.for_reporter);
   return news;
+}
+
+void NameHistory::begin_term() {
+  const std::lock_guard lock(mutex_);
+  replaced_ = {};
 }
 
 // Returns the later put that seems to have replaced this one, if any.

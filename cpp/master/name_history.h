@@ -4,7 +4,8 @@
 //
 // The history can be wrong: a delay makes a put look earlier than it was, and a master misses the puts
 // that another master hears of. So every node that has a replaced value is told, and one at which a
-// client has put the value has the last word (kStays).
+// client has put the value has the last word (kStays). A node that follows another master does not
+// listen.
 // Threads: any.
 #pragma once
 
@@ -23,6 +24,8 @@ class NameHistory {
   };
   // `answered_at` is when the master handled the node's previous message.
   News on_report(const wire::Report& report, Nanos answered_at, Nanos now);
+  // Forgets the replaced values, since another leader may have had them put and copied again.
+  void begin_term();
 
  private:
   using Digest = std::array<char, kKeyBytes>;

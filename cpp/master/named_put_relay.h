@@ -41,6 +41,7 @@ class NamedPutRelay {
   // Queues the puts of `member` for others, and returns the others' puts for `member`.
   std::vector<wire::NamedPuts> exchange(Member& member, const wire::Report& report, Located located,
                                         Nanos now);
+  void begin_term() { history_.begin_term(); }
   // Call this before the registry admits the node, so that it gets its predecessor's queue.
   void on_join(const wire::Join& join);
   // Stores the queues of the nodes that are not connected, or whose storage a joining node brings.

@@ -415,7 +415,11 @@ bool Reporter::on_reply(wire::Reported reply, Nanos now) {
   sent.versions_seen = reply.updates_seen;
   apply(reply.namespaces, reply.missed, now);
   end_timed_pins(reply.ends_timed_pins);
-  for (const wire::NamedPuts& named : reply.named_puts) {
+  for (wire::NamedPuts& named : reply.named_puts) {
+    // Only the leader hears that a replaced value is put again, and has it copied.
+    if (agent_.orders.follows_other(index_))
+      std::erase_if(named.puts,
+                    [](const auto& put) { return put.kind == wire::NamedPut::Kind::kReplaced; });
     wire::NamedPuts answers = agent_.restoration.on_puts(named, sent.asked_at);
     if (!answers.puts.empty()) sent.named_answers.push_back(std::move(answers));
   }

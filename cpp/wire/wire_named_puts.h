@@ -26,7 +26,7 @@ struct NamedPut {
     // This value was dropped, so the copies that were on their way must go too. In a master's reply,
     // `at` says when the master heard of the drop.
     kReplaced,
-    kUpsert,    // A master does not pass this put on, because the upsert removes the other values.
+    kUpsert,  // A master passes this put on only if it is late; an upsert removes the other values.
     kRepeated,  // The node has heard of another put, and has found its own to be the later one.
     kStays,     // This answers kReplaced: a client has put that value at the node, which keeps it.
   };

@@ -168,7 +168,8 @@ def test_an_earlier_put_that_is_reported_late_does_not_outlive_the_later_value(c
     assert generation_at(store, UNTOUCHED) == 1
 
 
-def test_an_upsert_that_is_reported_late_gives_way_to_a_later_put(cluster, monkeypatch):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_upsert_that_is_reported_late_gives_way_to_a_later_put(cluster, monkeypatch, restarts):
     monkeypatch.setenv("KVSTORE_TOKEN_FILE", cluster.token_file)
     link = cluster.enter_context(Relay(cluster.address))
     early, objects = cluster.node("a", master=link.address), cluster.objects()
@@ -180,6 +181,9 @@ def test_an_upsert_that_is_reported_late_gives_way_to_a_later_put(cluster, monke
     time.sleep(1)
     assert cluster.objects(late.address).put("name", b"second") == 0
     time.sleep(1)  # The master hears of the later put first.
+    if restarts:
+        cluster.restart_masters()
+        cluster.wait_for(late)
     link.refuse(False)
     at_early = cluster.objects(early.address)
     until(lambda: not at_early.is_exist("name"))
@@ -207,12 +211,12 @@ def test_a_put_right_after_a_removal_does_not_count_as_replaced(cluster):
     assert [generation_at(store_at(cluster, far), number) for number in range(10)] == [2] * 10
 
 
-@on_etcd
-def test_a_master_that_has_missed_a_put_does_not_have_its_value_dropped(cluster):
-    def leads(master):
-        return call(master.address, SECRET, {"do": "list"})["master"]["leads"]
+def leads(master):
+    return call(master.address, SECRET, {"do": "list"})["master"]["leads"]
 
-    holder, other = cluster.node("holder", kept=True), cluster.node("other")
+
+def replace_under_the_leader(cluster, holder, other):
+    """Lets `other` replace generation 1 at `holder`. Returns the standby and the leader."""
     store = store_at(cluster, holder)
     until(lambda: any(map(leads, cluster.masters)))
     time.sleep(1)  # The nodes report their puts to the leader once they know it.
@@ -222,13 +226,41 @@ def test_a_master_that_has_missed_a_put_does_not_have_its_value_dropped(cluster)
     put(store_at(cluster, other), CHANGED, 2)
     until(lambda: generation_at(store, CHANGED) is None)
     time.sleep(0.5)  # The leader hears that the first value was replaced.
+    return standby, leader
+
+
+@on_etcd
+def test_a_master_that_has_missed_a_put_does_not_have_its_value_dropped(cluster):
+    holder, other = cluster.node("holder", kept=True), cluster.node("other")
+    standby, leader = replace_under_the_leader(cluster, holder, other)
     with leader.paused():
         until(lambda: leads(standby))
     time.sleep(2)
-    put(store, CHANGED, 1)
+    put(store_at(cluster, holder), CHANGED, 1)
     time.sleep(1)
     restart_warm(cluster, holder)
     assert generation_at(store_at(cluster, holder), CHANGED) == 1
+
+
+@on_etcd
+def test_a_former_leader_does_not_have_a_drained_value_dropped(cluster):
+    holder, other = cluster.node("holder"), cluster.node("other", kept=True)
+    standby, leader = replace_under_the_leader(cluster, holder, other)
+    at_holder, at_other = store_at(cluster, holder), store_at(cluster, other)
+    with leader.paused():
+        until(lambda: leads(standby))
+        time.sleep(2)
+        put(at_holder, CHANGED, 1)
+        assert at_holder.pin([str(CHANGED)], keep=True) == 1
+        until(lambda: generation_at(at_other, CHANGED) is None)
+        assert holder.stop() == 0
+    time.sleep(3)  # The node tells the former leader of its copy.
+    assert generation_at(at_other, CHANGED) == 1
+    standby.kill()
+    cluster.masters.remove(standby)
+    until(lambda: leads(leader))
+    restart_warm(cluster, other)
+    assert generation_at(store_at(cluster, other), CHANGED) == 1
 
 
 @pytest.mark.parametrize("first_node", [0, 1])
