@@ -45,7 +45,7 @@ for engine in "$@"; do
       ln -sf ../driver/targets/x86_64-linux/lib/stubs/libcuda.so "$folder/$engine/cuda/libcuda.so.1"
       ln -sf ../nvidia/cuda_runtime/lib/libcudart.so.12 "$folder/$engine/cuda/"
       ;;
-    nixl) add nixl --no-deps nixl==1.5.2 nixl-cu12==1.5.2 ;;
+    nixl) add nixl --no-deps nixl==1.6.0 nixl-cu13==1.6.0 ;; # It must match the CUDA of torch.
     routers) # Dynamo's runtime and vllm-router, in an environment of their own
       "$folder/vllm/bin/python" -m venv "$folder/routers"
       "$folder/routers/bin/pip" install --no-compile ai-dynamo-runtime==1.6.1 vllm-router==0.1.17

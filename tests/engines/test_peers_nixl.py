@@ -19,7 +19,7 @@ from vllm_servers import NAME, Server, complete, metric, page
 
 pytestmark = NEEDS_PEERS
 LOOPBACK = {"UCX_NET_DEVICES": "lo"}
-OF_NIXL = "nixl_cu12.libs"
+OF_NIXL = "nixl_cu13.libs"
 FIRST, MORE = prompts(300, 100)
 
 
