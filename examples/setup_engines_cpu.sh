@@ -48,7 +48,7 @@ for engine in "$@"; do
     nixl) add nixl --no-deps nixl==1.6.0 nixl-cu13==1.6.0 ;; # It must match the CUDA of torch.
     routers) # Dynamo's runtime and vllm-router, in an environment of their own
       "$folder/vllm/bin/python" -m venv "$folder/routers"
-      "$folder/routers/bin/pip" install --no-compile ai-dynamo-runtime==1.6.1 vllm-router==0.1.17
+      "$folder/routers/bin/pip" install --no-compile ai-dynamo-runtime==1.8.0 vllm-router==0.2.0
       ;;
     *)
       echo "$engine is none of vllm, sglang, lmcache, mooncake, mooncake-0.3.14, nixl and routers" >&2

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.request import Request
 
+import pytest
 from nodes import until
 from peers import ENGINES, NEEDS_PEERS, Program
 from pool import Pool
@@ -46,13 +47,20 @@ def difference(node, spec, listed):
         return len(held ^ {store.keys(tokens)[-1] for tokens in listed}) / len(held)
 
 
-def start_vllm_router(pool, urls, sources):
+def start_dynamo(pool, endpoints):
+    """Returns a function that says whether the router sends a prompt to the engine at a URL."""
+    sources = [f"{url}={endpoint}" for url, endpoint in endpoints.items()]
+    select = start_script(pool, ROUTERS, "dynamo_selection.py", NAME, *sources)
+    return lambda url, prompt: select(prompt) == url
+
+
+def start_vllm_router(pool, urls):
+    """Is like `start_dynamo`, but this router asks the engines for their endpoints."""
     port = free_port()
     words = [ROUTERS, "-m", "vllm_router.launch_router", "--host", "127.0.0.1", "--port", port]
     words += ["--prometheus-host", "127.0.0.1", "--prometheus-port", free_port()]
     words += ["--worker-startup-check-interval", 1, "--policy", "kv_aware"]
-    words += ["--kv-event-model", NAME, "--kv-event-block-size", 32, "--worker-urls", *urls]
-    words += [f"--kv-event-source={source}" for source in sources]
+    words += ["--worker-urls", *urls]
     pool.enter_context(Program(pool.folder, words, vllm_environment()))
 
     def ready():
@@ -60,17 +68,30 @@ def start_vllm_router(pool, urls, sources):
             return bool(page(f"http://127.0.0.1:{port}/health"))
         return False
 
+    def goes_to(url, prompt):
+        before = metric(url, "vllm:kvstore_blocks_asked_for_total")
+        body = json.dumps({"model": NAME, "prompt": prompt, "max_tokens": 2}).encode()
+        headers = {"Content-Type": "application/json"}
+        page(Request(f"http://127.0.0.1:{port}/v1/completions", body, headers))
+        return metric(url, "vllm:kvstore_blocks_asked_for_total") == before + 10
+
     until(ready, 60)
-    return f"http://127.0.0.1:{port}"
+    return goes_to
 
 
-def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
+@pytest.mark.parametrize("kind", ["dynamo", "vllm-router"])
+def test_later_turns_go_to_the_host_that_holds_them(tmp_path, kind):
     with Pool(tmp_path) as pool:
         nodes, servers, endpoints = [], [], []
         for host in ("near", "far"):
             nodes.append(pool.node(host, 32))
             # The wildcard endpoint binds to VLLM_HOST_IP.
             events = {"enable_kv_cache_events": True, "endpoint": "tcp://*:0"}
+            hashes = {}
+            if kind == "vllm-router":
+                events |= {"replay_endpoint": f"tcp://127.0.0.1:{free_port()}", "topic": host}
+                hashes["prefix_caching_hash_algo"] = "sha256_cbor"
+                hashes["variables"] = {"VLLM_KV_EVENTS_USE_INT_BLOCK_HASHES": "0"}
             server = Server(
                 tmp_path,
                 "llama",
@@ -79,6 +100,7 @@ def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
                 boot_id=str(tmp_path / f"{host}.boot"),
                 kv_events_config=json.dumps(events),
                 kv_cache_memory_bytes=8 * MIB,
+                **hashes,
             )
             pool.callback(server.kill)
             servers.append(server)
@@ -87,9 +109,8 @@ def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
             told = json.loads(page(f"{server.url}/kv_event_sources"))
             endpoints.append(told["0"]["endpoint"])
         urls = [server.url for server in servers]
-        sources = [f"{url}={endpoint}" for url, endpoint in zip(urls, endpoints, strict=True)]
-        select = start_script(pool, ROUTERS, "dynamo_selection.py", NAME, *sources)
-        router = start_vllm_router(pool, urls, sources)
+        start = start_dynamo if kind == "dynamo" else start_vllm_router
+        goes_to = start(pool, dict(zip(urls, endpoints, strict=True)))
         subscribers = [start_script(pool, PYTHON, "vllm_subscriber.py", at) for at in endpoints]
         time.sleep(2)  # A subscriber of ZeroMQ misses what is sent before it has connected.
 
@@ -109,15 +130,9 @@ def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
         assert all(node["free_bytes"] == 0 for node in pool.states().values())
         time.sleep(1)
 
-        by_dynamo = sum(select([*prompt, 7, 8]) == url for url, prompt in chats)
-        by_router = 0
-        for url, prompt in chats:
-            before = metric(url, "vllm:kvstore_blocks_asked_for_total")
-            body = json.dumps({"model": NAME, "prompt": [*prompt, 7, 8], "max_tokens": 2}).encode()
-            page(Request(f"{router}/v1/completions", body, {"Content-Type": "application/json"}))
-            by_router += metric(url, "vllm:kvstore_blocks_asked_for_total") == before + 10
-        print(f"of {CHATS} later turns: {by_dynamo} by Dynamo, {by_router} by vllm-router")
-        assert min(by_dynamo, by_router) >= 0.9 * CHATS
+        followed = sum(goes_to(url, [*prompt, 7, 8]) for url, prompt in chats)
+        print(f"{followed} of {CHATS} later turns have gone to their host")
+        assert followed >= 0.9 * CHATS
 
         # With local placement, a node holds only what the engine on its host has saved.
         (namespace,) = call(pool.master.address, b"", {"do": "list"}, 10)["namespaces"]
