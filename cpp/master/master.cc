@@ -221,7 +221,7 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   } else if (feed_.apply(*member, deltas, join) != IndexFeed::Applied::kYes) {
     return reply;
   }
-  auto named_puts = named_puts_.locate(report, answered_at, now);
+  auto named_puts = named_puts_.locate(report, answered_at, leadership.state(now).leads, now);
   // This state says whether our namespace versions are up to date. It must be read before the
   // versions are. Otherwise the reply could present stale versions as current.
   const Leadership::State state = leadership.state(now);

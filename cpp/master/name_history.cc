@@ -7,7 +7,8 @@
 
 namespace kvstore {
 
-NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answered_at, Nanos now) {
+NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answered_at, bool leads,
+                                         Nanos now) {
   using enum wire::NamedPut::Kind;
   News news;
   const std::lock_guard lock(mutex_);
@@ -23,8 +24,9 @@ NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answe
       const bool is_repeated = put.kind == kRepeated;
       // While the node held an upsert back, there may have been a put of which this master has not
       // heard. A report that has only waited here is different: it may name the loser of two upserts.
-      const bool is_late_upsert =
-          put.kind == kUpsert && put.at < answered_at - timing.member.heartbeat;
+      const bool is_late_upsert = put.kind == kUpsert &&
+                                  put.at < answered_at - timing.member.heartbeat &&
+                                  !has_later_upsert(put);
       if (is_repeated || is_late_upsert) put.kind = kPut;
       const auto later = put.is_put() || put.kind == kUpsert ? note_put(put) : std::nullopt;
       if (later) {
@@ -42,13 +44,18 @@ NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answe
     if (!passed.puts.empty()) news.for_others.push_back(std::move(passed));
     if (!answered.puts.empty()) news.for_reporter.push_back(std::move(answered));
   }
-  follow_copies(report, &news.for_reporter);
+  if (leads) follow_copies(report, &news.for_reporter);
   return news;
 }
 
 void NameHistory::begin_term() {
   const std::lock_guard lock(mutex_);
   replaced_ = {};
+}
+
+bool NameHistory::has_later_upsert(const wire::NamedPut& put) const {
+  const Latest* const latest = latest_.find(put.key);
+  return latest != nullptr && latest->is_upsert && latest->at > put.at;
 }
 
 // Returns the later put that seems to have replaced this one, if any.

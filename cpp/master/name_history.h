@@ -4,8 +4,7 @@
 //
 // The history can be wrong: a delay makes a put look earlier than it was, and a master misses the puts
 // that another master hears of. So every node that has a replaced value is told, and one at which a
-// client has put the value has the last word (kStays). A node that follows another master does not
-// listen.
+// client has put the value has the last word (kStays). Only the leader follows the copies.
 // Threads: any.
 #pragma once
 
@@ -23,7 +22,7 @@ class NameHistory {
     std::vector<wire::NamedPuts> for_others, for_reporter;
   };
   // `answered_at` is when the master handled the node's previous message.
-  News on_report(const wire::Report& report, Nanos answered_at, Nanos now);
+  News on_report(const wire::Report& report, Nanos answered_at, bool leads, Nanos now);
   // Forgets the replaced values, since another leader may have had them put and copied again.
   void begin_term();
 
@@ -39,6 +38,7 @@ class NameHistory {
     uint32_t content_id = 0;
     Nanos heard_at = 0;
   };
+  bool has_later_upsert(const wire::NamedPut& put) const;
   std::optional<wire::NamedPut> note_put(const wire::NamedPut& put);
   bool note_replaced(const wire::NamedPut& put, const std::string& digest, Nanos now);
   void forget_replaced(const wire::NamedPut& put);

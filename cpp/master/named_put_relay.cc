@@ -23,8 +23,8 @@ Nanos indexed_until(const Member& member, const wire::Report& report, Nanos now)
 }  // namespace
 
 NamedPutRelay::Located NamedPutRelay::locate(const wire::Report& report, Nanos answered_at,
-                                             Nanos now) {
-  NameHistory::News news = history_.on_report(report, answered_at, now);
+                                             bool leads, Nanos now) {
+  NameHistory::News news = history_.on_report(report, answered_at, leads, now);
   Located located{{}, std::move(news.for_reporter)};
   for (wire::NamedPuts& named : news.for_others) {
     Puts& some = located.for_others.emplace_back(Puts{std::move(named)});

@@ -37,7 +37,7 @@ class NamedPutRelay {
   };
   // `answered_at` is when the master handled the node's previous message.
   // REQUIRES: the index has the report's changes.
-  Located locate(const wire::Report& report, Nanos answered_at, Nanos now);
+  Located locate(const wire::Report& report, Nanos answered_at, bool leads, Nanos now);
   // Queues the puts of `member` for others, and returns the others' puts for `member`.
   std::vector<wire::NamedPuts> exchange(Member& member, const wire::Report& report, Located located,
                                         Nanos now);

@@ -170,6 +170,7 @@ std::optional<wire::Report> Reporter::next_report(Nanos now) {
   // The answers go first, because the node may have dropped one of their values since.
   report.named_puts = std::exchange(connection_.named_answers, {});
   if (connection_.unsent.empty() && !connection_.resyncs) {
+    drop_outdated_puts(now);
     std::ranges::move(named_puts_of(connection_.named_puts, connection_.answered_at),
                       std::back_inserter(report.named_puts));
   }
@@ -198,7 +199,8 @@ void Reporter::begin_round(Nanos now) {
   // The master must hear "this node has the block" before it hears "the copy has finished". To
   // guarantee that order, call delta() before take_changes().
   if (!sent.resyncs) sent.delta = agent_.orders.delta(index_, now);
-  if (!sent.resyncs && !agent_.orders.follows_other(index_)) sent.named_puts = take_named_puts(now);
+  if (!sent.resyncs && !agent_.orders.follows_other(index_))
+    sent.named_puts = node_.blocks().table.named_puts().take();
   const wire::CopyDelta& delta = sent.delta;
   std::vector<uint64_t> applied = take_durable_removals();
   // After a restart, keep sending the `restoring` flag until the node has reported all of its old
@@ -263,14 +265,15 @@ bool Reporter::is_report_due(Nanos now) const {
 }
 
 // A put may have waited long for a master. If its value has been removed since, it replaces no other.
-std::vector<NamedPutLog::Put> Reporter::take_named_puts(Nanos now) {
+// An upsert has removed the other values itself, so it matters only while its own value is here.
+void Reporter::drop_outdated_puts(Nanos now) {
   BlockTable& table = node_.blocks().table;
-  std::vector<NamedPutLog::Put> puts = table.named_puts().take();
-  std::erase_if(puts, [&](const NamedPutLog::Put& own) {
-    return own.put.at < now - timing.member.orders_poll &&
-           table.removed_since(own.put.key, *own.space, own.put.at);
+  std::erase_if(connection_.named_puts, [&](const NamedPutLog::Put& own) {
+    const auto& [space, put] = own;
+    if (put.at >= now - timing.member.orders_poll) return false;
+    return table.removed_since(put.key, *space, put.at) ||
+           (put.kind == wire::NamedPut::Kind::kUpsert && !table.has_value(put, *space));
   });
-  return puts;
 }
 
 // The leading master uses prompts to plan evictions, but some prompts reach only a standby. This

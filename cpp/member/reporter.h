@@ -79,7 +79,7 @@ class Reporter {
   std::vector<uint64_t> take_durable_removals();
   bool is_report_due(Nanos now) const;
   std::vector<wire::Prompt> take_prompts();
-  std::vector<NamedPutLog::Put> take_named_puts(Nanos now);
+  void drop_outdated_puts(Nanos now);
   void describe(wire::Report* report, Nanos now) const;
   void count(Nanos now);
   void end_timed_pins(std::span<const std::string> digests);

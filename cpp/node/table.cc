@@ -472,6 +472,13 @@ std::optional<BlockTable::Value> BlockTable::value_of(const LockedStripe& stripe
   return Value{demoted->record.checksums.content_id, demoted->record.used};
 }
 
+bool BlockTable::has_value(const wire::NamedPut& put, const Namespace& space) const {
+  const BlockName name = stripes_.name(put.key, space);
+  const auto [stripe, id] = stripes_.find(name);
+  const auto value = value_of(stripe, id, name);
+  return value && value->content_id == put.content_id;
+}
+
 BlockTable::Replaced BlockTable::drop_older_value(const wire::NamedPut& put, const Namespace& space,
                                                   bool is_dated) {
   const BlockName name = stripes_.name(put.key, space);

@@ -159,6 +159,7 @@ class BlockTable {
   // Drops this value if it has come from another node while a put was replacing it there.
   enum class LateCopy : uint8_t { kNone, kDropped, kWasPut };
   LateCopy drop_late_copy(const wire::NamedPut& replaced, const Namespace& space);
+  bool has_value(const wire::NamedPut& put, const Namespace& space) const;
   bool removed_since(const BlockKey& key, const Namespace& space, Nanos time);
   NamedPutLog& named_puts() { return named_puts_; }
   // Removes all blocks of the namespace without changing its version, and returns their number.

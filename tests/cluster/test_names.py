@@ -10,6 +10,7 @@ from relay import Relay
 from stored import SECRET, Stored, call, members, on_etcd
 
 import kvstore
+from kvstore.integrations.mooncake import ReplicateConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.sample(one_in=1)]
 
@@ -197,6 +198,49 @@ def restart_warm(cluster, node):
     time.sleep(1)  # A master would have the value dropped within this time.
 
 
+def test_a_late_upsert_whose_value_is_gone_spares_a_later_upsert(cluster, monkeypatch):
+    """The master forgets the later upsert, and its node forgets that a client has put it."""
+    monkeypatch.setenv("KVSTORE_TOKEN_FILE", cluster.token_file)
+    link = cluster.enter_context(Relay(cluster.address))
+    early, late = cluster.node("a", master=link.address), cluster.node("b", kept=True)
+    objects, at_early = cluster.objects(), cluster.objects(early.address)
+    assert objects.upsert("other", b"value") == 0
+    link.refuse()
+    link.cut()
+    assert objects.upsert("name", b"first", ReplicateConfig(preferred_segment=early.address)) == 0
+    for number in range(200):
+        assert at_early.put(f"filler {number}", bytes(256 << 10)) == 0
+    assert not at_early.is_exist("name")
+    assert cluster.objects(late.address).upsert("name", b"second") == 0
+    time.sleep(1)
+    assert late.stop() == 0
+    cluster.restart_masters()
+    late.start()
+    link.refuse(False)
+    for node in (late, early):
+        cluster.wait_for(node)
+    time.sleep(1)  # The late upsert would have the value dropped within this time.
+    assert cluster.objects(late.address).get("name") == b"second"
+
+
+@pytest.mark.parametrize("local", [False, True])
+def test_an_upsert_keeps_its_pin_on_a_node_without_a_master(cluster, monkeypatch, local):
+    monkeypatch.setenv("KVSTORE_TOKEN_FILE", cluster.token_file)
+    link = cluster.enter_context(Relay(cluster.address))
+    node, other = cluster.node("a", master=link.address), cluster.node("b")
+    objects = cluster.objects()
+    config = ReplicateConfig(with_hard_pin=True, preferred_segment=other.address)
+    assert objects.upsert("name", b"first", config) == 0
+    link.refuse()
+    link.cut()
+    config = ReplicateConfig(preferred_segment=node.address, prefer_alloc_in_same_node=local)
+    assert objects.upsert("name", b"second", config) == 0
+    at_node = cluster.objects(node.address)
+    for number in range(200):
+        assert at_node.put(f"filler {number}", bytes(256 << 10)) == 0
+    assert at_node.get("name") == b"second"
+
+
 def test_a_put_right_after_a_removal_does_not_count_as_replaced(cluster):
     """The slow link makes each put at `far` look earlier than the put at `near` before it."""
     link = cluster.enter_context(Relay(cluster.address, delay_s=0.05))
@@ -243,7 +287,8 @@ def test_a_master_that_has_missed_a_put_does_not_have_its_value_dropped(cluster)
 
 
 @on_etcd
-def test_a_former_leader_does_not_have_a_drained_value_dropped(cluster):
+@pytest.mark.parametrize("leaderless", [False, True])
+def test_a_former_leader_does_not_have_a_drained_value_dropped(cluster, leaderless):
     holder, other = cluster.node("holder"), cluster.node("other", kept=True)
     standby, leader = replace_under_the_leader(cluster, holder, other)
     at_holder, at_other = store_at(cluster, holder), store_at(cluster, other)
@@ -254,6 +299,9 @@ def test_a_former_leader_does_not_have_a_drained_value_dropped(cluster):
         assert at_holder.pin([str(CHANGED)], keep=True) == 1
         until(lambda: generation_at(at_other, CHANGED) is None)
         assert holder.stop() == 0
+        if leaderless:
+            standby.kill()
+            time.sleep(0.3)
     time.sleep(3)  # The node tells the former leader of its copy.
     assert generation_at(at_other, CHANGED) == 1
     standby.kill()

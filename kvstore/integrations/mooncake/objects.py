@@ -260,7 +260,8 @@ class Objects:
             if names:
                 self.pin_softly(names, soft_pin_ns(config))
             return [], []
-        gone, refused = self.pin_each(names, lambda some: self.store.pin(some, keep=True))
+        writer = self._writer(config)  # It knows where it has put them, even if no master does.
+        gone, refused = self.pin_each(names, lambda some: writer.pin(some, keep=True))
         if gone or refused:
             self.warnings.say("pin", "a hard pin was refused, or its object was already gone")
         if refused:
