@@ -27,9 +27,18 @@ KINDS = ["tcp", "unix"]
 
 
 @pytest.fixture(scope="module")
-def one_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallNode]:
-    folder = tmp_path_factory.mktemp("node")
-    with small_node(folder, dram_bytes=8 * MIB, hello_ns=HELLO_NS, stall_ns=STALL_NS) as node:
+def patient_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallNode]:
+    with small_node(tmp_path_factory.mktemp("node"), dram_bytes=8 * MIB) as node:
+        yield node
+
+
+@pytest.fixture
+def one_node(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SmallNode]:
+    """Only the `deadline` tests get short timeouts, which a busy host can miss."""
+    if request.node.get_closest_marker("deadline") is None:
+        yield request.getfixturevalue("patient_node")
+        return
+    with small_node(tmp_path, dram_bytes=8 * MIB, hello_ns=HELLO_NS, stall_ns=STALL_NS) as node:
         yield node
 
 
@@ -397,6 +406,7 @@ def test_a_slow_request_is_cut_off(address: str, node: SmallNode) -> None:
         assert_within(time.monotonic() - began, SOON_S)
 
 
+@pytest.mark.deadline
 def test_a_quiet_client_is_no_slow_one(address: str, node: SmallNode) -> None:
     with known(address) as line:
         line.socket.settimeout(2 * STALL_NS / 1e9)
