@@ -5,6 +5,7 @@
 #include <map>
 #include <thread>
 
+#include "cluster_client/holders.h"
 #include "transfer/group_match.h"
 #include "values/notices.h"
 #include "values/timing.h"
@@ -110,32 +111,13 @@ size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
 }
 
 size_t ClusterClient::apply_at_holders(KeyOperation operation, Keys keys, PinLimit limit) {
-  std::map<Members, std::vector<BlockKey>> by_holders;
   const Deadline wait = map_.master().default_wait();
   map_.require_known(wait, "nothing was changed");
-  // The index lacks what this client has just put on a node that cannot reach the master. A pin must
-  // still find it, so read the location cache before the lookup overwrites it.
-  std::vector<uint32_t> last_seen(keys.size(), ClusterMap::kUnknown);
-  if (operation == KeyOperation::kPin || operation == KeyOperation::kKeep)
-    std::ranges::transform(keys, last_seen.begin(), [&](auto& key) { return map_.cached(key); });
-  size_t at = 0;
-  for (Run& run : map_.locate_all(keys, wait)) {
-    if (run.holders.empty()) run.holders = std::move(run.late);
-    // Prefetch only the replica that a later read will use.
-    if (operation == KeyOperation::kPrefetchLater && !run.readers.empty())
-      run.holders = {run.readers.front()};
-    std::vector<BlockKey>& group = by_holders[run.holders];
-    for (const size_t end = at + run.blocks; at < end; ++at) {
-      const bool is_unlisted = run.holders.empty() && last_seen[at] != ClusterMap::kUnknown;
-      const MemberPtr seen = is_unlisted ? map_.member(last_seen[at]) : nullptr;
-      const bool answers = seen && !seen->fenced.load() && map_.client_of(*seen, 0);
-      (answers ? by_holders[{seen}] : group).push_back(keys[at]);
-    }
-  }
   size_t count = 0;
-  for (const auto& [holders, group] : by_holders) {
+  for (const auto& [holders, group] : find_holders(map_, operation, keys, wait)) {
     size_t most = 0;
-    map_.await_any(holders, wait);
+    // A silent node may have used up `wait`, which must not cost a slow node its turn.
+    map_.await_any(holders, map_.master().default_wait());
     std::vector<SessionPins::Pinned> pinned;
     // Do not throw a node's error at once. The call still succeeds if another replica answers.
     std::exception_ptr failure;

@@ -398,6 +398,8 @@ PutOutcome NodeClient::finish_put(RemoteGrants& grants, size_t end, Io io, wire:
 
 PutOutcome NodeClient::outcome_of(wire::PutDone done, uint64_t incarnation) {
   session_->saw_version(done.namespace_version, incarnation);
+  put_at_.store(monotonic_now(), std::memory_order_relaxed);
+  if (!done.visible) unreported_put_at_.store(put_at(), std::memory_order_relaxed);
   PutOutcome outcome{std::move(done.statuses), done.parent_held, done.stale,
                      shown(std::move(done.message)), done.visible};
   outcome.load = done.load;
@@ -431,10 +433,15 @@ wire::GroupsMatched NodeClient::match_groups(const wire::MatchGroups& question) 
 }
 
 std::vector<bool> NodeClient::exists(std::span<const BlockKey> keys) {
-  const wire::Exists message{{keys.begin(), keys.end()}};
-  const auto held = request<wire::Held>(message, true, match_timeout()).held;
-  if (held.size() != keys.size()) fail(Io::kLost);
-  return {held.begin(), held.end()};
+  return exists(keys, session_->default_wait(match_timeout()));
+}
+
+std::vector<bool> NodeClient::exists(KeySpan keys, const Deadline& wait) {
+  wire::Held answer;
+  const Io io = session_->ask(wire::Exists{{keys.begin(), keys.end()}}, &answer, wait, true);
+  if (io != Io::kDone) fail(io);
+  if (answer.held.size() != keys.size()) fail(Io::kLost);
+  return {answer.held.begin(), answer.held.end()};
 }
 
 // Returns which of the keys exist. An Exists reply lacks the namespace's current version, so an

@@ -144,6 +144,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   wire::Explained explain(KeySpan keys, uint16_t ranks) override;
   wire::Watched watch(KeySpan keys) override;
   std::vector<bool> exists(std::span<const BlockKey> keys) override;
+  // Unlike the call above, this one may wait longer than a prefix match.
+  std::vector<bool> exists(KeySpan keys, const Deadline& wait);
   std::vector<bool> match_each(std::span<const BlockKey> keys) override;
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip,
                                      bool run) override;
@@ -196,6 +198,10 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   bool settle(Nanos deadline) override;
   std::vector<BlockKey> take_evicted() override { return {}; }
   void end() override;
+
+  // These say when the node last answered a put, and one that it could report to no master.
+  Nanos put_at() const { return put_at_.load(std::memory_order_relaxed); }
+  Nanos unreported_put_at() const { return unreported_put_at_.load(std::memory_order_relaxed); }
 
   // ---- methods that the data paths call
   NodeSession& session() const { return *session_; }
@@ -271,6 +277,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   // after reconnecting.
   const uint64_t pin_owner_ = random_id().low | 1;
   std::atomic<uint64_t> num_inline_puts_{0};
+  std::atomic<Nanos> put_at_{kLongAgo}, unreported_put_at_{kLongAgo};
   SessionPins pins_;  // In a cluster, pins_ stays empty because ClusterClient tracks the pins.
   std::atomic<uint64_t> views_{0};  // views_ counts the open leases of zero-copy views.
   // views_likely_ is true if the caller's last read was zero-copy. The next lookup then requests

@@ -114,6 +114,8 @@ struct Id {
 // clock.
 using Nanos = int64_t;
 inline constexpr Nanos kNever = INT64_MAX;
+// This is before any real time, and yet durations can be added to it and taken from it.
+inline constexpr Nanos kLongAgo = INT64_MIN / 8;
 inline constexpr Nanos kMillisecond = 1'000'000;
 
 // A Stamp is a block's last-access time, which orders blocks for eviction (policy/policy.h).

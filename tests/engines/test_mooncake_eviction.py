@@ -231,7 +231,7 @@ def test_an_upsert_takes_over_the_pin_of_a_rival_on_another_node(tmp_path, monke
 
 
 def test_an_upsert_warns_if_its_value_is_always_evicted_before_its_pin(store, monkeypatch, caplog):
-    def evict(names, _):
+    def evict(names, *_):
         native(store).remove(names)
         return 0
 

@@ -233,6 +233,7 @@ class Objects:
         return found
 
     def _writer(self, config: ReplicateConfig) -> kvstore.Store:
+        """Returns the client for these puts. Only it finds them on a node without a master."""
         replicas, local = min(config.replica_num, REPLICAS_MAX), config.prefer_alloc_in_same_node
         with self._lock:
             if (replicas, local) not in self._writers:
@@ -258,10 +259,10 @@ class Objects:
         """Pins new objects, and returns those that lack their hard pin, as `pin_each` does."""
         if not config.with_hard_pin:
             if names:
-                self.pin_softly(names, soft_pin_ns(config))
+                self.pin_softly(names, soft_pin_ns(config), config)
             return [], []
-        writer = self._writer(config)  # It knows where it has put them, even if no master does.
-        gone, refused = self.pin_each(names, lambda some: writer.pin(some, keep=True))
+        writer = self._writer(config)
+        gone, refused = self.pin_each(names, lambda some: writer.pin(some, keep=True), config)
         if gone or refused:
             self.warnings.say("pin", "a hard pin was refused, or its object was already gone")
         if refused:
@@ -270,7 +271,7 @@ class Objects:
         return gone, refused
 
     def pin_each(
-        self, names: list[Key], pin: Callable[[list[Key]], int]
+        self, names: list[Key], pin: Callable[[list[Key]], int], config: ReplicateConfig
     ) -> tuple[list[Key], list[Key]]:
         """Pins the objects with `pin`, which returns a count. Raises KvstoreError.
 
@@ -281,18 +282,19 @@ class Objects:
         # for a moment, so try four times.
         for _ in range(4):
             names = _failing(names, pin)
-            missing = set(_failing(names, self.store.touch))
+            missing = set(_failing(names, self._writer(config).touch))
             gone += missing
             names = [name for name in names if name not in missing]
         return gone, names
 
-    def pin_softly(self, names: list[Key], ttl_ns: int) -> int:
+    def pin_softly(self, names: list[Key], ttl_ns: int, config: ReplicateConfig) -> int:
         """Gives the objects a soft pin, as far as the quota allows. Raises KvstoreError.
 
         Returns how many of them need no further attempt.
         """
+        writer = self._writer(config)
         try:
-            return self.store._native.pin_for(self.store._resolve(names)[0], ttl_ns, True)
+            return writer._native.pin_for(writer._resolve(names)[0], ttl_ns, True)
         # A node older than release 0.5 does not support timed pins, so the client keeps the timer.
         except InvalidArgument:
             self._pin_until(names, time.monotonic() + ttl_ns / 1e9)

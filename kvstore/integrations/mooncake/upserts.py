@@ -138,8 +138,10 @@ class _UpsertIo:
         return {name for ttl_ns, group in by_ttl.items() for name in self._pin_group(group, ttl_ns)}
 
     def _pin_group(self, names: list[Key], ttl_ns: int) -> list[Key]:
-        objects = self._objects
-        gone, _ = objects.pin_each(names, lambda some: objects.pin_softly(some, ttl_ns))
+        objects, config = self._objects, self._config
+        gone, _ = objects.pin_each(
+            names, lambda some: objects.pin_softly(some, ttl_ns, config), config
+        )
         return gone
 
     def _insert(self, names: list[Key], config: ReplicateConfig) -> None:
