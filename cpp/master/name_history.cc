@@ -6,21 +6,34 @@
 #include "values/timing.h"
 
 namespace kvstore {
+namespace {
+
+void add_unless_empty(wire::NamedPuts named, std::vector<wire::NamedPuts>* all) {
+  if (!named.puts.empty()) all->push_back(std::move(named));
+}
+
+}  // namespace
 
 NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answered_at, bool leads,
                                          Nanos now) {
   using enum wire::NamedPut::Kind;
   News news;
   const std::lock_guard lock(mutex_);
+  follow(report, dated_, kDated, &news.dates_for_reporter);
   for (const auto& [digest, puts] : report.named_puts) {
     if (digest.size() != kKeyBytes) continue;
     wire::NamedPuts passed{digest, {}}, answered{digest, {}};
+    wire::NamedPuts passed_dates{digest, {}}, answered_dates{digest, {}};
     for (wire::NamedPut put : puts) {
       if (put.kind == kStays) {
         forget_replaced(put);
         continue;
       }
       put.at = wire::shifted(put.at, answered_at);
+      if (put.kind == kCopied || put.kind == kDated) {
+        note_date(put, &passed_dates, &answered_dates);
+        continue;
+      }
       const bool is_repeated = put.kind == kRepeated;
       // While the node held an upsert back, there may have been a put of which this master has not
       // heard. A report that has only waited here is different: it may name the loser of two upserts.
@@ -41,16 +54,36 @@ NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answe
       }
       if (put.kind != kUpsert) passed.puts.push_back(put);
     }
-    if (!passed.puts.empty()) news.for_others.push_back(std::move(passed));
-    if (!answered.puts.empty()) news.for_reporter.push_back(std::move(answered));
+    add_unless_empty(std::move(passed), &news.for_others);
+    add_unless_empty(std::move(answered), &news.for_reporter);
+    add_unless_empty(std::move(passed_dates), &news.dates_for_others);
+    add_unless_empty(std::move(answered_dates), &news.dates_for_reporter);
   }
-  if (leads) follow_copies(report, &news.for_reporter);
+  if (leads) follow(report, replaced_, kReplaced, &news.for_reporter);
   return news;
 }
 
 void NameHistory::begin_term() {
   const std::lock_guard lock(mutex_);
   replaced_ = {};
+}
+
+// A node's answer goes on only if it is news, so the exchange ends.
+void NameHistory::note_date(wire::NamedPut date, wire::NamedPuts* passed,
+                            wire::NamedPuts* answered) {
+  using enum wire::NamedPut::Kind;
+  const bool is_copy = std::exchange(date.kind, kDated) == kCopied;
+  const auto answer_with = [&](const auto* other) {
+    if (is_copy && other != nullptr && other->content_id != date.content_id)
+      answered->puts.push_back({date.key, other->content_id, other->at, kDated});
+  };
+  const Value* const known = dated_.find(date.key);
+  answer_with(known);
+  if (const Latest* const put = latest_.find(date.key); put != nullptr && !put->is_upsert)
+    answer_with(put);
+  const bool is_news = known == nullptr || known->at < date.at;
+  if (is_news) dated_.set(date.key, value_of(date, passed->digest, date.at));
+  if (is_news || is_copy) passed->puts.push_back(date);
 }
 
 bool NameHistory::has_later_upsert(const wire::NamedPut& put) const {
@@ -73,7 +106,7 @@ std::optional<wire::NamedPut> NameHistory::note_put(const wire::NamedPut& put) {
 
 // A client may put the replaced value again, and then it may be copied again too.
 void NameHistory::forget_replaced(const wire::NamedPut& put) {
-  const Replaced* const replaced = replaced_.find(put.key);
+  const Value* const replaced = replaced_.find(put.key);
   if (replaced != nullptr && replaced->content_id == put.content_id) replaced_.erase(put.key);
 }
 
@@ -82,22 +115,26 @@ bool NameHistory::note_replaced(const wire::NamedPut& put, const std::string& di
   const Latest* const latest = latest_.find(put.key);
   if (latest != nullptr && latest->content_id == put.content_id && latest->at > put.at)
     return false;
-  Replaced replaced{{}, put.content_id, now};
-  std::ranges::copy(digest, replaced.digest.begin());
-  replaced_.set(put.key, replaced);
+  replaced_.set(put.key, value_of(put, digest, now));
   return true;
 }
 
-void NameHistory::follow_copies(const wire::Report& report,
-                                std::vector<wire::NamedPuts>* news) const {
-  if (replaced_.empty()) return;
+NameHistory::Value NameHistory::value_of(const wire::NamedPut& put, const std::string& digest,
+                                         Nanos at) {
+  Value value{{}, put.content_id, at};
+  std::ranges::copy(digest, value.digest.begin());
+  return value;
+}
+
+// Tells a node of those values whose names it has just reported.
+void NameHistory::follow(const wire::Report& report, const Values& values,
+                         wire::NamedPut::Kind kind, std::vector<wire::NamedPuts>* news) {
+  if (values.empty()) return;
   std::map<Digest, std::vector<wire::NamedPut>> by_digest;
   for (const wire::StripeReport& stripe : report.stripes) {
     for (const BlockKey& key : stripe.keys) {
-      if (const Replaced* const old = replaced_.find(key)) {
-        by_digest[old->digest].push_back(
-            {key, old->content_id, old->heard_at, wire::NamedPut::Kind::kReplaced});
-      }
+      if (const Value* const value = values.find(key))
+        by_digest[value->digest].push_back({key, value->content_id, value->at, kind});
     }
   }
   for (auto& [digest, puts] : by_digest)

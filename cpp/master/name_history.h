@@ -5,6 +5,10 @@
 // The history can be wrong: a delay makes a put look earlier than it was, and a master misses the puts
 // that another master hears of. So every node that has a replaced value is told, and one at which a
 // client has put the value has the last word (kStays). Only the leader follows the copies.
+//
+// That is not enough for a copy whose source has lost the value, or whose leader has failed. So a node
+// tells every master of each copy, and the masters hand the dates of such a name's values around
+// (kDated). A date drops only a value that is certainly earlier, so any master may send one at any time.
 // Threads: any.
 #pragma once
 
@@ -20,6 +24,7 @@ class NameHistory {
   // All times are on this master's clock.
   struct News {
     std::vector<wire::NamedPuts> for_others, for_reporter;
+    std::vector<wire::NamedPuts> dates_for_others, dates_for_reporter;
   };
   // `answered_at` is when the master handled the node's previous message.
   News on_report(const wire::Report& report, Nanos answered_at, bool leads, Nanos now);
@@ -33,20 +38,26 @@ class NameHistory {
     bool is_upsert = false;
     Nanos at = 0;
   };
-  struct Replaced {
+  // In replaced_, `at` is when this master heard of the drop. In dated_, it dates the value's put.
+  struct Value {
     Digest digest{};
     uint32_t content_id = 0;
-    Nanos heard_at = 0;
+    Nanos at = 0;
   };
+  using Values = RecentKeys<Value, 32768>;
+  static Value value_of(const wire::NamedPut& put, const std::string& digest, Nanos at);
+  static void follow(const wire::Report& report, const Values& values, wire::NamedPut::Kind kind,
+                     std::vector<wire::NamedPuts>* news);
+  void note_date(wire::NamedPut date, wire::NamedPuts* passed, wire::NamedPuts* answered);
   bool has_later_upsert(const wire::NamedPut& put) const;
   std::optional<wire::NamedPut> note_put(const wire::NamedPut& put);
   bool note_replaced(const wire::NamedPut& put, const std::string& digest, Nanos now);
   void forget_replaced(const wire::NamedPut& put);
-  void follow_copies(const wire::Report& report, std::vector<wire::NamedPuts>* news) const;
 
   std::mutex mutex_;
   RecentKeys<Latest, 65536> latest_;
-  RecentKeys<Replaced, 32768> replaced_;
+  Values replaced_;
+  Values dated_;  // It has the value with the latest date of each name that has been copied.
 };
 
 }  // namespace kvstore

@@ -25,14 +25,21 @@ Nanos indexed_until(const Member& member, const wire::Report& report, Nanos now)
 NamedPutRelay::Located NamedPutRelay::locate(const wire::Report& report, Nanos answered_at,
                                              bool leads, Nanos now) {
   NameHistory::News news = history_.on_report(report, answered_at, leads, now);
-  Located located{{}, std::move(news.for_reporter)};
-  for (wire::NamedPuts& named : news.for_others) {
-    Puts& some = located.for_others.emplace_back(Puts{std::move(named)});
+  return {with_holders(std::move(news.for_others), report.node),
+          with_holders(std::move(news.dates_for_others), report.node), std::move(news.for_reporter),
+          std::move(news.dates_for_reporter)};
+}
+
+std::vector<NamedPutRelay::Puts> NamedPutRelay::with_holders(std::vector<wire::NamedPuts> news,
+                                                             NodeNumber reporter) const {
+  std::vector<Puts> located;
+  for (wire::NamedPuts& named : news) {
+    Puts& some = located.emplace_back(Puts{std::move(named)});
     std::vector<BlockKey> keys(some.all.puts.size());
     std::ranges::transform(some.all.puts, keys.begin(), &wire::NamedPut::key);
     index_.locate_with_hidden(keys, [&](size_t i, const Holders& holders) {
       for (const NodeNumber number : holders.nodes) {
-        if (number != report.node) some.by_other_holder[number].push_back(some.all.puts[i]);
+        if (number != reporter) some.by_other_holder[number].push_back(some.all.puts[i]);
       }
     });
   }
@@ -43,35 +50,49 @@ std::vector<wire::NamedPuts> NamedPutRelay::exchange(Member& member, const wire:
                                                      Located located, Nanos now) {
   member.indexed_until = indexed_until(member, report, now);
   for (Puts& some : located.for_others) add(member, std::move(some), now);
-  for (wire::NamedPuts& some : located.for_reporter)
-    queue({member.node.epoch, true}, std::make_shared<const wire::NamedPuts>(std::move(some)));
+  for (Puts& some : located.dates_for_others) queue_for_holders(some, Topic::kDates);
+  for (wire::NamedPuts& some : located.for_reporter) {
+    queue({member.node.epoch, Topic::kListed},
+          std::make_shared<const wire::NamedPuts>(std::move(some)));
+  }
   std::vector<wire::NamedPuts> unsent;
-  for (const bool is_listed : {false, true}) take({member.node.epoch, is_listed}, now, &unsent);
+  for (const Topic topic : {Topic::kUnlisted, Topic::kListed, Topic::kDates})
+    take({member.node.epoch, topic}, &unsent);
+  std::ranges::move(located.dates_for_reporter, std::back_inserter(unsent));
+  for (wire::NamedPuts& named : unsent) {
+    for (wire::NamedPut& put : named.puts) put.at = wire::shifted(put.at, -now);
+  }
   return unsent;
 }
 
 void NamedPutRelay::add(const Member& source, Puts located, Nanos now) {
+  queue_for_holders(located, Topic::kListed);
   const auto all = std::make_shared<const wire::NamedPuts>(std::move(located.all));
-  if (registry_.any_forgotten()) queue({kExpired, false}, all);
+  if (registry_.any_forgotten()) queue({kExpired, Topic::kUnlisted}, all);
   for (const auto& [number, member] : members_.table()) {
-    if (member.get() == &source) continue;
-    if (now >= member->indexed_until) queue({member->node.epoch, false}, all);
-    if (auto own = located.by_other_holder.extract(number)) {
-      queue({member->node.epoch, true}, std::make_shared<const wire::NamedPuts>(
-                                            wire::NamedPuts{all->digest, std::move(own.mapped())}));
+    if (member.get() != &source && now >= member->indexed_until)
+      queue({member->node.epoch, Topic::kUnlisted}, all);
+  }
+}
+
+void NamedPutRelay::queue_for_holders(Puts& located, Topic topic) {
+  for (auto& [number, puts] : located.by_other_holder) {
+    if (const Member* const member = members_.find(number)) {
+      queue({member->node.epoch, topic}, std::make_shared<const wire::NamedPuts>(
+                                             wire::NamedPuts{located.all.digest, std::move(puts)}));
     }
   }
 }
 
 void NamedPutRelay::queue(QueueId id, const Batch& batch) {
   Queue& own = queues_[id];
-  if (own.num_puts + batch->puts.size() > (id.is_listed ? kListedPutsMax : kUnlistedPutsMax))
-    return;
+  const size_t most = id.topic == Topic::kUnlisted ? kUnlistedPutsMax : kListedPutsMax;
+  if (own.num_puts + batch->puts.size() > most) return;
   own.batches.push_back(batch);
   own.num_puts += batch->puts.size();
 }
 
-void NamedPutRelay::take(QueueId id, Nanos now, std::vector<wire::NamedPuts>* unsent) {
+void NamedPutRelay::take(QueueId id, std::vector<wire::NamedPuts>* unsent) {
   const auto at = queues_.find(id);
   if (at == queues_.end()) return;
   Queue& own = at->second;
@@ -81,8 +102,7 @@ void NamedPutRelay::take(QueueId id, Nanos now, std::vector<wire::NamedPuts>* un
   own.num_puts = 0;
   for (const Batch& batch : own.batches) {
     own.num_puts += batch->puts.size();
-    for (wire::NamedPut& put : unsent->emplace_back(*batch).puts)
-      put.at = wire::shifted(put.at, -now);
+    unsent->push_back(*batch);
   }
   if (own.batches.empty()) queues_.erase(at);
 }
@@ -109,14 +129,19 @@ void NamedPutRelay::store(std::span<const uint64_t> joining_storage) {
   };
   std::vector<Shared> shared;
   for (auto at = queues_.begin(); at != queues_.end();) {
-    const auto [epoch, is_listed] = at->first;
+    const auto [epoch, topic] = at->first;
     Queue& own = at->second;
     if (is_connected(members_.with_epoch(epoch))) {
       ++at;
       continue;
     }
+    if (topic == Topic::kDates) {
+      at = queues_.erase(at);
+      continue;
+    }
     auto same = std::ranges::find(shared, own.batches, &Shared::batches);
-    if (same == shared.end()) same = shared.insert(same, {std::move(own.batches), is_listed});
+    if (same == shared.end())
+      same = shared.insert(same, {std::move(own.batches), topic == Topic::kListed});
     std::ranges::copy(epoch == kExpired ? registry_.member_records().expired() : std::vector{epoch},
                       std::back_inserter(same->epochs));
     at = queues_.erase(at);

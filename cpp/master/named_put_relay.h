@@ -10,7 +10,8 @@
 //      reports the name that this value was replaced.
 //
 // If a put is reported after a later one, its node hears of the later one, and the other nodes hear
-// that its value was replaced (name_history.h).
+// that its value was replaced (name_history.h). The history's dates go only to connected nodes, since a
+// node gets them again when it rejoins and reports the names.
 //
 // The queues are bounded. A put that does not fit is forgotten, and never costs another block.
 // Callers hold Members::lock(), except for locate(), and pass `now`.
@@ -32,8 +33,8 @@ class NamedPutRelay {
     std::map<NodeNumber, std::vector<wire::NamedPut>> by_other_holder{};
   };
   struct Located {
-    std::vector<Puts> for_others;
-    std::vector<wire::NamedPuts> for_reporter;
+    std::vector<Puts> for_others, dates_for_others;
+    std::vector<wire::NamedPuts> for_reporter, dates_for_reporter;
   };
   // `answered_at` is when the master handled the node's previous message.
   // REQUIRES: the index has the report's changes.
@@ -50,10 +51,12 @@ class NamedPutRelay {
  private:
   using Batch = std::shared_ptr<const wire::NamedPuts>;
   static constexpr uint64_t kExpired = 0;  // All expired nodes share the queue of this epoch.
+  // The few names that the index lists at a node compete neither with the many that it may hold, nor
+  // with the dates.
+  enum class Topic : uint8_t { kUnlisted, kListed, kDates };
   struct QueueId {
     uint64_t epoch = 0;
-    // The few names that the index lists at a node do not compete with the many that it may hold.
-    bool is_listed = false;
+    Topic topic = Topic::kUnlisted;
     auto operator<=>(const QueueId&) const = default;
   };
   struct Queue {
@@ -61,9 +64,11 @@ class NamedPutRelay {
     size_t num_puts = 0;
     size_t num_sent = 0;  // The node's next report confirms so many of the first batches.
   };
+  std::vector<Puts> with_holders(std::vector<wire::NamedPuts> news, NodeNumber reporter) const;
   void add(const Member& source, Puts located, Nanos now);
+  void queue_for_holders(Puts& located, Topic topic);
   void queue(QueueId id, const Batch& batch);
-  void take(QueueId id, Nanos now, std::vector<wire::NamedPuts>* unsent);
+  void take(QueueId id, std::vector<wire::NamedPuts>* unsent);
 
   const Index& index_;
   Members& members_;

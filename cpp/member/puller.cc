@@ -162,6 +162,7 @@ void Puller::run(Pulls::Pull pull) {
                 {pull.asked_at + timing.copies.pull, &ending_}) == Io::kDone &&
       Pulls::is_valid_reply(pull, pulled, link->payload_bytes()) &&
       (pulled.extents.empty() || (path && link->payload_bytes() == 0));
+  pull.answered_at = monotonic_now();
   const RoomChange change(agent_.node);
   const bool whole = answered && receive(*source, path, pulled, pull);
   if (answered && link->version() >= 3) link->ping();

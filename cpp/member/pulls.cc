@@ -73,7 +73,7 @@ std::optional<Pulls::Pull> Pulls::next(Nanos now) {
     pull.address = pull.has_other_paths() ? paths[path_turn_ % paths.size()] : pull.order.source;
     pull.bytes_max = std::min(node_.replication().pull_bytes(), node_.segment().bytes() / 16);
     pull.room_bytes = pull.order.reason == wire::CopyReason::kHot ? hot_room_bytes() : UINT64_MAX;
-    pull.asked_at = now;
+    pull.asked_at = pull.answered_at = now;
     pull.copy_epoch = node_.blocks().table.copy_epoch();
     pull.generation = generation_;
     pull.needs_retry = false;
@@ -137,8 +137,10 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
     return;
   }
   const bool of_drain = pull.order.reason == wire::CopyReason::kDrain;
+  // A node that was frozen reads an answer late, but the answer has come before the timeout.
+  const Nanos answered_at = std::min(pull.answered_at, pull.asked_at + timing.copies.pull);
   const Status status =
-      replicas.commit(block, slot, pull.order.reason, pull.asked_at, pull.copy_epoch);
+      replicas.commit(block, slot, pull.order.reason, pull.asked_at, answered_at, pull.copy_epoch);
   // kMiss means that the copy was refused because of a recent remove request. Ask the master to
   // retry later. A drain cannot wait for a tombstone to expire, so it retries only the copies that
   // cancel_copies() has refused.

@@ -40,7 +40,7 @@ class Pulls {
     uint64_t generation = 0;
     std::string address{};  // `address` is the source node's address for this request.
     uint64_t bytes_max = 0, room_bytes = 0;
-    Nanos asked_at = 0;
+    Nanos asked_at = 0, answered_at = 0;  // The caller sets these around its request.
     uint64_t copy_epoch = 0;  // This is BlockTable::copy_epoch() at the start of the request.
     // needs_retry is true if some blocks could not be copied, and the master should retry them.
     bool needs_retry = false;

@@ -132,6 +132,9 @@ Nanos Reporter::on_lost(const std::string& error, Nanos now) {
   for (const NamedPutLog::Put& put : connection_.named_puts)
     node_.blocks().table.named_puts().queue(put);
   heard_before_ = std::max(heard_before_, connection_.heard_at);
+  // The master may have failed before it had compared the last copies with the other nodes' values.
+  copies_told_until_ = std::min(copies_told_until_, heard_before_ - timing.copies.copy_ttl);
+  copies_taken_until_ = copies_told_until_;
   if (std::exchange(connection_, {}).number != 0) {
     node_.report_rounds().lose(index_);
     // Some puts may be waiting for an acknowledgement from the master that we just lost. Wake them
@@ -171,8 +174,10 @@ std::optional<wire::Report> Reporter::next_report(Nanos now) {
   report.named_puts = std::exchange(connection_.named_answers, {});
   if (connection_.unsent.empty() && !connection_.resyncs) {
     drop_outdated_puts(now);
-    std::ranges::move(named_puts_of(connection_.named_puts, connection_.answered_at),
-                      std::back_inserter(report.named_puts));
+    for (const auto* const puts : {&connection_.named_puts, &connection_.named_copies}) {
+      std::ranges::move(named_puts_of(*puts, connection_.answered_at),
+                        std::back_inserter(report.named_puts));
+    }
   }
   report.disks_full = agent_.options.disks_full->load();
   if (accepts_eviction_plans() && !node_.replication().draining()) {
@@ -201,6 +206,8 @@ void Reporter::begin_round(Nanos now) {
   if (!sent.resyncs) sent.delta = agent_.orders.delta(index_, now);
   if (!sent.resyncs && !agent_.orders.follows_other(index_))
     sent.named_puts = node_.blocks().table.named_puts().take();
+  if (!sent.resyncs)
+    sent.named_copies = node_.blocks().table.named_puts().copies_after(&copies_taken_until_);
   const wire::CopyDelta& delta = sent.delta;
   std::vector<uint64_t> applied = take_durable_removals();
   // After a restart, keep sending the `restoring` flag until the node has reported all of its old
@@ -216,7 +223,8 @@ void Reporter::begin_round(Nanos now) {
   if (now - counted_at_ > timing.member.heartbeat || (!changes.empty() && changes.front().whole))
     count(now);
   const bool urgent = sent.version >= 2 && usage_is_urgent();
-  const bool has_names = !sent.named_puts.empty() || !sent.named_answers.empty();
+  const bool has_names =
+      !sent.named_puts.empty() || !sent.named_copies.empty() || !sent.named_answers.empty();
   const bool due = urgent || !applied.empty() || has_names || is_report_due(now);
   const auto namespaces = node_.blocks().namespaces.all_if_changed(&sent.namespaces_reported);
   std::vector<wire::Prompt> prompts = take_prompts();
@@ -406,7 +414,10 @@ bool Reporter::on_reply(wire::Reported reply, Nanos now) {
   if (!reply.known) return false;
   sent.heard_at = sent.asked_at;
   sent.answered_at = now;
-  if (sent.unsent.empty() && !sent.resyncs) sent.named_puts.clear();
+  if (sent.unsent.empty() && !sent.resyncs) {
+    sent.named_puts.clear();
+    copies_told_until_ = copies_taken_until_;
+  }
   failovers_left_ = addresses_.size() - 1;
   Revocations& revocations = *agent_.options.revocations;
   revocations.merge(reply.revocations);
@@ -424,6 +435,7 @@ bool Reporter::on_reply(wire::Reported reply, Nanos now) {
       std::erase_if(named.puts,
                     [](const auto& put) { return put.kind == wire::NamedPut::Kind::kReplaced; });
     wire::NamedPuts answers = agent_.restoration.on_puts(named, sent.asked_at);
+    for (wire::NamedPut& answer : answers.puts) answer.at = wire::shifted(answer.at, -now);
     if (!answers.puts.empty()) sent.named_answers.push_back(std::move(answers));
   }
   if (reply.member_records != 0) node_.replication().member_records.store(reply.member_records);

@@ -67,9 +67,15 @@ wire::NamedPuts Restoration::on_puts(const wire::NamedPuts& named, Nanos base, b
       if (copy == BlockTable::LateCopy::kWasPut)
         answers.puts.push_back({put.key, put.content_id, 0, kStays});
     }
-    if (!put.is_put()) continue;
-    node_.warm_restart().note_put(put, *space);
-    const BlockTable::Replaced replaced = table.drop_older_value(put, *space, is_dated);
+    BlockTable::Replaced replaced = BlockTable::Replaced::kNothing;
+    if (put.is_put()) {
+      node_.warm_restart().note_put(put, *space);
+      replaced = table.drop_older_value(put, *space, is_dated);
+    } else if (put.kind == kDated) {
+      std::optional<wire::NamedPut> later;
+      replaced = table.drop_earlier_value(put, *space, &later);
+      if (later) answers.puts.push_back(*later);
+    }
     has_dropped |= replaced != BlockTable::Replaced::kNothing;
     // A node that has been absent may have missed the pin's end.
     if (replaced == BlockTable::Replaced::kKeptValue && is_dated &&

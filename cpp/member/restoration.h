@@ -27,7 +27,7 @@ class Restoration {
   // spare the values that it has got since `heard_at`, the time of its last report before the absence.
   bool on_missed(std::span<const wire::Missed> missed, Nanos heard_at, Nanos now);
   // Drops the values that these puts on other nodes have replaced. Their times count from `base`.
-  // Returns the answers for the master that has sent them.
+  // Returns the answers for the master that has sent them, with times on this node's clock.
   wire::NamedPuts on_puts(const wire::NamedPuts& named, Nanos base, bool is_dated = true);
   // Handles a master's reply, and returns true if the caller should run advance(). Set `caught_up`
   // once the node has heard of all removals that happened while it was down.

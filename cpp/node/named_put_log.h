@@ -1,6 +1,7 @@
 // Unlike a token key, a name can be put with different values. NamedPutLog queues a node's puts under
 // names for a master, which has older values dropped on other nodes (master/named_put_relay.h). The
 // log also remembers when the latest puts came, so that the news of an earlier put spares them.
+// It lists the copies of names too, of which every master must hear (master/name_history.h).
 // Threads: any.
 #pragma once
 
@@ -19,20 +20,24 @@ class NamedPutLog {
     wire::NamedPut put;
   };
 
+  // A client has put the value between these two times, on this node or another.
+  struct PutTime {
+    Nanos earliest = kLongAgo, latest = kNever;
+  };
   struct Arrival {
     uint64_t fingerprint = 0;
     Nanos at = 0;
-    // If false, the value was put at some time before `at`, for example on another node.
-    bool is_put = false;
+    PutTime put;
+    bool is_put = false;  // It is false if the value has come by a copy or a restart.
     bool is_repeated = false;
   };
 
   // Records a put, or a copy from another node. After bad_alloc the caller must not store the block.
-  void add(const LockedStripe& stripe, const BlockName& name, bool is_put, Nanos now) {
+  void add(const LockedStripe& stripe, const Arrival& arrival) {
     Recent& recent = recent_[stripe];
-    recent.arrivals.push_back({name.fingerprint(), now, is_put});
+    recent.arrivals.push_back(arrival);
     if (recent.arrivals.size() > kPutsMax / kStripes) {
-      recent.any_earlier.at = recent.arrivals.front().at;
+      recent.any_earlier = before(recent.arrivals.front().at);
       recent.arrivals.pop_front();
     }
   }
@@ -59,18 +64,38 @@ class NamedPutLog {
     if (unsent_.size() > kPutsMax) unsent_.pop_front();
   }
 
+  void add_copy(const Put& copy, Nanos now) {
+    const std::lock_guard lock(mutex_);
+    copies_.emplace_back(copies_.empty() ? now : std::max(now, copies_.back().first + 1), copy);
+    if (copies_.size() > kPutsMax) copies_.pop_front();
+  }
+  // Returns the first copies that have arrived after `*time`, and moves that time past them.
+  std::vector<Put> copies_after(Nanos* time) {
+    const std::lock_guard lock(mutex_);
+    std::vector<Put> some;
+    auto next = std::ranges::upper_bound(copies_, *time, {}, &Copy::first);
+    for (; next != copies_.end() && std::ssize(some) < kPutsInReport; ++next) {
+      *time = next->first;
+      some.push_back(next->second);
+    }
+    return some;
+  }
+
  private:
+  using Copy = std::pair<Nanos, Put>;  // The times of arrival are unique.
+  static Arrival before(Nanos time) { return {0, time, {kLongAgo, time}}; }
   static constexpr size_t kPutsMax = kBatchBlocksMax;
   static constexpr ptrdiff_t kPutsInReport = 4096;
   struct Recent {
     std::deque<Arrival> arrivals;
     // This stands for the values that have left the list, or were restored after a restart.
-    Arrival any_earlier{0, monotonic_now()};
+    Arrival any_earlier = before(monotonic_now());
   };
 
   PerStripe<Recent> recent_;
-  std::mutex mutex_;  // Guards unsent_, and comes after a stripe's lock.
+  std::mutex mutex_;  // Guards the fields below, and comes after a stripe's lock.
   std::deque<Put> unsent_;
+  std::deque<Copy> copies_;
 };
 
 }  // namespace kvstore

@@ -69,9 +69,15 @@ void Replicas::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent
     about.replicas = record.replicas;
     about.kept = kept && !doubts_pins.load();
     about.label = label_of(space);
-    const uint64_t fingerprint = BlockName{key, space, hash}.fingerprint();
-    if (const uint64_t batch = tombstones_[stripe].put_again(fingerprint, BatchClock::at(now)))
+    const BlockName name{key, space, hash};
+    if (const uint64_t batch =
+            tombstones_[stripe].put_again(name.fingerprint(), BatchClock::at(now)))
       about.put_again = clock_.age_of(make_stamp(batch, 0), now) + BatchClock::kMicrosecond;
+    if (!record.text.empty()) {
+      const NamedPutLog::PutTime put = table_.named_puts().last_arrival(stripe, name).put;
+      about.put_age_min = now - put.latest;
+      about.put_age_max = now - put.earliest;
+    }
     return about;
   };
   const size_t before = lent->size();
@@ -133,7 +139,7 @@ void Replicas::abort(SlotId slot) {
 }
 
 Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, wire::CopyReason reason,
-                        Nanos asked_at, uint64_t copy_epoch) {
+                        Nanos asked_at, Nanos answered_at, uint64_t copy_epoch) {
   const bool hot = reason == wire::CopyReason::kHot, moves = reason == wire::CopyReason::kDrain;
   Namespace* const space = namespaces_.open(block.digest);
   const auto part_size = namespaces_.part_size(block.part_bytes);
@@ -163,6 +169,8 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, wire::CopyR
                   *part_size,   std::nullopt, block.replicas, BatchClock::at(asked_at),
                   put_at,       hot,          false,          Exemption::kNone,
                   copy_epoch,   pins};
+  const auto bounded = [](Nanos age) { return std::clamp<Nanos>(age, 0, -kLongAgo); };
+  copy.put_time = {asked_at - bounded(block.put_age_max), answered_at - bounded(block.put_age_min)};
   const Status status = table_.commit(std::move(copy), Origin::kCopy);
   num_reserved_.fetch_sub(1);
   if (status == Status::kOk && !hot && block.soft_ttl > 0)

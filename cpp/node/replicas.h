@@ -57,11 +57,12 @@ class Replicas {
   // Allocates a slot for an incoming replica, and evicts other blocks if necessary.
   std::optional<Pool::Taken> reserve(const wire::CopiedBlock& block, Nanos now);
   // Makes an incoming replica visible to readers. `asked_at` is the time at which this node
-  // requested the copy, and `copy_epoch` was BlockTable::copy_epoch() then. Returns the same
-  // statuses as BlockTable::commit(), and kOutOfSpace if a drain's block cannot keep its pin here.
+  // requested the copy, and `copy_epoch` was BlockTable::copy_epoch() then. The source had described
+  // the block by `answered_at`. Returns the same statuses as BlockTable::commit(), and kOutOfSpace if
+  // a drain's block cannot keep its pin here.
   // REQUIRES: the request is no older than timing.copies.copy_ttl.
   Status commit(const wire::CopiedBlock& block, SlotId slot, wire::CopyReason reason,
-                Nanos asked_at, uint64_t copy_epoch);
+                Nanos asked_at, Nanos answered_at, uint64_t copy_epoch);
   void abort(SlotId slot);
   uint64_t num_reserved() const { return num_reserved_.load(); }
 

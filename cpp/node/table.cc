@@ -56,14 +56,8 @@ Status BlockTable::insert(Committing& block, Origin origin, EntryRef* leased) {
   if (origin != Origin::kCopy) block.put_at = std::max(block.put_at, block.stamp >> kDepthBits);
   if (const Status status = admit(stripe, name, block, origin); status != Status::kOk)
     return status;
-  if (!block.text.empty() && clock_.timed() &&
-      (origin == Origin::kPut || origin == Origin::kCopy)) {
-    const Nanos now = monotonic_now();
-    named_puts_.add(stripe, name, origin == Origin::kPut, now);
-    const auto kind = block.of_upsert ? wire::NamedPut::Kind::kUpsert : wire::NamedPut::Kind::kPut;
-    if (origin == Origin::kPut)
-      named_puts_.queue({block.space, {block.key, content_id_of(block.parts), now, kind}});
-  }
+  if (!block.text.empty() && clock_.timed() && (origin == Origin::kPut || origin == Origin::kCopy))
+    note_arrival(stripe, name, block, origin == Origin::kPut);
   const uint32_t id = add_entry(stripe, name, block, origin);
   slot_bytes_.fetch_add(stripe->slot_bytes(id), std::memory_order_relaxed);
   count_arrival(block, origin);
@@ -72,6 +66,22 @@ Status BlockTable::insert(Committing& block, Origin origin, EntryRef* leased) {
     *leased = stripe->ref(id);
   }
   return Status::kOk;
+}
+
+void BlockTable::note_arrival(const LockedStripe& stripe, const BlockName& name,
+                              const Committing& block, bool is_put) {
+  using enum wire::NamedPut::Kind;
+  const Nanos now = monotonic_now();
+  const uint32_t content_id = content_id_of(block.parts);
+  if (!is_put) {
+    named_puts_.add(stripe, {name.fingerprint(), now, block.put_time});
+    named_puts_.add_copy({block.space, {block.key, content_id, block.put_time.earliest, kCopied}},
+                         now);
+    return;
+  }
+  // An upsert's date must drop no value, because the upsert removes it and takes over its pins.
+  named_puts_.add(stripe, {name.fingerprint(), now, {block.of_upsert ? kLongAgo : now, now}, true});
+  named_puts_.queue({block.space, {block.key, content_id, now, block.of_upsert ? kUpsert : kPut}});
 }
 
 // Returns kOk if the block may be inserted into the table. If that block is also on the SSD,
@@ -465,11 +475,13 @@ bool BlockTable::remove(const BlockKey& key, const Namespace& space, RemovedPins
 
 std::optional<BlockTable::Value> BlockTable::value_of(const LockedStripe& stripe, uint32_t id,
                                                       const BlockName& name) const {
-  if (id != kNotHere) return Value{stripe->header(id).content_id, order_.stamp_of(stripe, id)};
+  if (id != kNotHere)
+    return Value{stripe->header(id).content_id, order_.stamp_of(stripe, id), stripe->has_text(id)};
   const auto ref = tier_index_.find(stripe, name, Tier::Held::kOffline);
   const auto demoted = ref ? tier_index_.tier()->find(*ref) : std::nullopt;
   if (!demoted) return std::nullopt;
-  return Value{demoted->record.checksums.content_id, demoted->record.used};
+  return Value{demoted->record.checksums.content_id, demoted->record.used,
+               !demoted->record.text.empty()};
 }
 
 bool BlockTable::has_value(const wire::NamedPut& put, const Namespace& space) const {
@@ -485,7 +497,7 @@ BlockTable::Replaced BlockTable::drop_older_value(const wire::NamedPut& put, con
   const auto [stripe, id] = stripes_.find(name);
   const auto value = value_of(stripe, id, name);
   if (!value || value->content_id == put.content_id) return Replaced::kNothing;
-  const auto [own, used] = *value;
+  const uint32_t own = value->content_id;
   NamedPutLog::Arrival& arrival = named_puts_.last_arrival(stripe, name);
   if (arrival.at >= put.at && arrival.is_put) {
     // The other value is the older one, and its node may not have heard of this one.
@@ -494,13 +506,35 @@ BlockTable::Replaced BlockTable::drop_older_value(const wire::NamedPut& put, con
     return Replaced::kNothing;
   }
   // A value was put no later than its last use. If that leaves the order open, both values go.
-  const Nanos now = monotonic_now(), put_by = std::min(arrival.at, now - clock_.age_of(used, now));
+  const Nanos now = monotonic_now();
+  const Nanos put_by = std::min(arrival.put.latest, now - clock_.age_of(value->used, now));
   if (is_dated && put_by >= put.at) named_puts_.queue({&space, {put.key, own, put_by}});
-  const bool was_kept = id != kNotHere && stripe->entry(id).has(Entry::kKept);
-  erase(stripe, id, name);
+  const Replaced replaced = erase_replaced(stripe, id, name);
   if (is_dated)
     named_puts_.queue(
         {&space, {put.key, own, std::max(put.at, put_by), wire::NamedPut::Kind::kReplaced}});
+  return replaced;
+}
+
+BlockTable::Replaced BlockTable::drop_earlier_value(const wire::NamedPut& other,
+                                                    const Namespace& space,
+                                                    std::optional<wire::NamedPut>* later) {
+  const BlockName name = stripes_.name(other.key, space);
+  const auto [stripe, id] = stripes_.find(name);
+  const auto value = value_of(stripe, id, name);
+  if (!value || !value->is_named || value->content_id == other.content_id)
+    return Replaced::kNothing;
+  const NamedPutLog::PutTime own = named_puts_.last_arrival(stripe, name).put;
+  if (own.latest < other.at) return erase_replaced(stripe, id, name);
+  if (own.earliest > other.at)
+    *later = {other.key, value->content_id, own.earliest, wire::NamedPut::Kind::kDated};
+  return Replaced::kNothing;
+}
+
+BlockTable::Replaced BlockTable::erase_replaced(const LockedStripe& stripe, uint32_t id,
+                                                const BlockName& name) {
+  const bool was_kept = id != kNotHere && stripe->entry(id).has(Entry::kKept);
+  erase(stripe, id, name);
   return was_kept ? Replaced::kKeptValue : Replaced::kValue;
 }
 

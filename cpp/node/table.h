@@ -66,6 +66,7 @@ struct Committing {
   uint64_t copy_epoch = 0;  // For a copy, this is BlockTable::copy_epoch() when it was requested.
   bool pins = false;        // It is true for a copy that will get a persistent pin.
   bool of_upsert = false;   // See PutRequest::of_upsert.
+  NamedPutLog::PutTime put_time{};  // For a copy of a name, this dates the value.
 };
 
 // These counters only increase, and are read without a lock.
@@ -154,6 +155,10 @@ class BlockTable {
   // put later. `is_dated` is false if `put.at` only says when this node's absence began.
   enum class Replaced : uint8_t { kNothing, kValue, kKeptValue };
   Replaced drop_older_value(const wire::NamedPut& put, const Namespace& space, bool is_dated);
+  // Drops the node's value of a name if it was certainly put before this other value. If it stays
+  // and its date is the later one, `*later` gets that date.
+  Replaced drop_earlier_value(const wire::NamedPut& other, const Namespace& space,
+                              std::optional<wire::NamedPut>* later);
   // Gives this value a persistent pin, unless a client has removed or unpinned its name meanwhile.
   void take_pin(const wire::NamedPut& put, const Namespace& space);
   // Drops this value if it has come from another node while a put was replacing it there.
@@ -235,7 +240,11 @@ class BlockTable {
   struct Value {
     uint32_t content_id = 0;
     Stamp used = 0;
+    bool is_named = false;  // The node dates only the puts that bring the name's text.
   };
+  void note_arrival(const LockedStripe& stripe, const BlockName& name, const Committing& block,
+                    bool is_put);
+  Replaced erase_replaced(const LockedStripe& stripe, uint32_t id, const BlockName& name);
   std::optional<Value> value_of(const LockedStripe& stripe, uint32_t id,
                                 const BlockName& name) const;
   std::deque<BlockKey> all_keys(const Namespace& space) const;

@@ -199,7 +199,8 @@ class alignas(64) Stripe {
     return static_cast<int64_t>(shape_bytes(shape_in(entry(id).size_class, header(id).length)));
   }
   uint64_t hash(uint32_t id) const { return hash_key(entry(id).key, seed_); }
-  std::string text(uint32_t id) const { return texts_.contains(id) ? texts_.at(id) : ""; }
+  bool has_text(uint32_t id) const { return texts_.contains(id); }
+  std::string text(uint32_t id) const { return has_text(id) ? texts_.at(id) : ""; }
   void for_each_live(auto&& visit) const {
     for (uint32_t id = 0; id < num_ids_; ++id) {
       if (entry(id).live()) visit(id, entry(id));

@@ -251,6 +251,8 @@ struct CopiedBlock {
   }
   // This is the time that the block's soft pin has left, or zero. Pulled::fields6() serializes it.
   Nanos soft_ttl = 0;
+  // For a name, the time since a client put this value lies between these two bounds.
+  Nanos put_age_min = 0, put_age_max = -kLongAgo;
 };
 // `Pulled` is the reply to a `Pull` request. Its payload is the concatenated bytes of the blocks.
 struct Pulled {
@@ -268,7 +270,7 @@ struct Pulled {
   std::vector<Extent> extents{};
   void fields3(auto& c) { c.list(extents, kExtentsMax); }
   void fields6(auto& c) {
-    for (CopiedBlock& block : blocks) c(block.soft_ttl);
+    for (CopiedBlock& block : blocks) c(block.soft_ttl)(block.put_age_min)(block.put_age_max);
   }
 };
 

@@ -29,9 +29,14 @@ struct NamedPut {
     kUpsert,  // A master passes this put on only if it is late; an upsert removes the other values.
     kRepeated,  // The node has heard of another put, and has found its own to be the later one.
     kStays,     // This answers kReplaced: a client has put that value at the node, which keeps it.
+    // The node has copied this value from another node. `at` is the earliest time of its put.
+    kCopied,
+    // This only dates a value's put. A node drops its own value if that is certainly earlier, and
+    // answers with the date of its own if that is later.
+    kDated,
   };
   Kind kind = Kind::kPut;
-  void fields(auto& c) { c(key)(content_id)(at)(kind, uint8_t{6}); }
+  void fields(auto& c) { c(key)(content_id)(at)(kind, uint8_t{8}); }
   bool is_put() const { return kind == Kind::kPut; }
 };
 

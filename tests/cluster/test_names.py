@@ -5,7 +5,8 @@ import time
 import pytest
 from barrier import barrier
 from builders import block, is_block
-from nodes import until
+from nodes import MIB, until
+from ports import free_port
 from relay import Relay
 from stored import SECRET, Stored, call, members, on_etcd
 
@@ -241,6 +242,58 @@ def test_an_upsert_keeps_its_pin_on_a_node_without_a_master(cluster, monkeypatch
     assert at_node.get("name") == b"second"
 
 
+def cut_off_node(cluster, host):
+    link = cluster.enter_context(Relay(cluster.address))
+    node = cluster.node(host, master=link.address)
+    link.refuse()
+    link.cut()
+    return node
+
+
+@pytest.mark.parametrize("pin", ["with_hard_pin", "with_soft_pin"])
+@pytest.mark.parametrize("call", ["put_batch", "upsert_batch"])
+def test_a_large_batch_gets_its_pins_on_a_node_without_a_master(cluster, monkeypatch, call, pin):
+    monkeypatch.setenv("KVSTORE_TOKEN_FILE", cluster.token_file)
+    cluster.node("linked")
+    objects = cluster.objects()
+    assert objects.upsert("other", b"value") == 0
+    node = cut_off_node(cluster, "cut")
+    config = ReplicateConfig(preferred_segment=node.address, prefer_alloc_in_same_node=True)
+    setattr(config, pin, True)
+    names = [f"name {number}" for number in range(2000)]
+    assert getattr(objects, call)(names, [b"value"] * len(names), config) == 0
+    at_node = cluster.objects(node.address)
+    for number in range(200):
+        assert at_node.put(f"filler {number}", bytes(256 << 10)) == 0
+    assert at_node.get_batch(names) == [b"value"] * len(names)
+
+
+def test_a_pin_finds_the_blocks_on_several_nodes_without_a_master(cluster):
+    nodes = [cluster.node("linked"), cut_off_node(cluster, "a"), cut_off_node(cluster, "b")]
+    frozen, store = cut_off_node(cluster, "frozen"), cluster.store(block_bytes=None, timeout_s=3)
+    names = [str(number) for number in range(900)]
+    assert store.put(["other"], [b"value"], node=frozen.address).ok
+    for first, node in enumerate(nodes):
+        assert store.put(names[first::3], [b"value"] * 300, chain=False, node=node.address).ok
+    with frozen.paused():
+        assert store.pin([*names, "missing"], keep=True) == len(names)
+        until(lambda: store.touch(names) == len(names))  # A touch waits for no slow node.
+    for node in nodes:
+        assert sum(each.kept for each in store_at(cluster, node).list()) == 300
+
+
+@on_etcd
+def test_a_pin_finds_a_block_of_which_only_another_master_has_heard(cluster):
+    link = cluster.enter_context(Relay(cluster.masters[0].address))
+    node = cluster.node("a", master=f"{link.address},{cluster.masters[1].address}")
+    store = cluster.store(cluster.masters[0].address, block_bytes=None)
+    link.freeze()
+    names = [str(number) for number in range(900)]
+    assert store.put(names, [b"value"] * len(names), chain=False).ok
+    assert store.pin(names, keep=True) == len(names)
+    assert sum(each.kept for each in store_at(cluster, node).list()) == len(names)
+
+
 def test_a_put_right_after_a_removal_does_not_count_as_replaced(cluster):
     """The slow link makes each put at `far` look earlier than the put at `near` before it."""
     link = cluster.enter_context(Relay(cluster.address, delay_s=0.05))
@@ -309,6 +362,60 @@ def test_a_former_leader_does_not_have_a_drained_value_dropped(cluster, leaderle
     until(lambda: leads(leader))
     restart_warm(cluster, other)
     assert generation_at(store_at(cluster, other), CHANGED) == 1
+
+
+@pytest.mark.parametrize(
+    ("cluster", "fault"),
+    [("state", "restart"), ("state", "eviction"), ("etcd", "outage"), ("etcd", "failover")],
+    indirect=["cluster"],
+)
+def test_a_copy_that_is_reported_late_gives_way_to_a_later_put(cluster, fault):
+    listen = f"127.0.0.1:{free_port()}"
+    to_source = cluster.enter_context(Relay(listen))
+    to_masters = [cluster.enter_context(Relay(master.address)) for master in cluster.masters]
+    source = cluster.node("source", listen=[listen], advertise=to_source.address)
+    target = cluster.node("target", master=",".join(link.address for link in to_masters))
+    at_source, at_target, at_other = (
+        store_at(cluster, node) for node in (source, target, cluster.node("other"))
+    )
+    until(lambda: any(map(leads, cluster.masters)))
+    operator = cluster.store(block_bytes=None, token=SECRET)
+    put(at_source, CHANGED, 1)
+    until(lambda: generation_at(operator, CHANGED) == 1)
+    for link in to_masters:
+        link.freeze()  # The order waits here until only the target can connect to the source.
+    operator.replicate([str(CHANGED)], node=target.address, timeout=0)
+    operator.close()
+    to_source.freeze()
+    connections = to_source.connections
+    for link in to_masters:
+        link.thaw()
+    to_source.wait(lambda link: link.connections > connections)
+    for link in to_masters:
+        link.refuse()
+        link.cut()
+    to_source.thaw()
+    until(lambda: generation_at(at_target, CHANGED) == 1)
+
+    if fault == "eviction":
+        for number in range(200):
+            assert at_source.put([f"filler {number}"], [bytes(MIB // 4)]).ok
+        assert generation_at(at_source, CHANGED) is None
+    if fault == "outage":
+        cluster.etcd.kill()
+        until(lambda: not any(map(leads, cluster.masters)))
+    time.sleep(1)  # Puts count as concurrent if a delay could hide their order.
+    put(at_other, CHANGED, 2)
+    until(lambda: generation_at(at_source, CHANGED) is None)
+    time.sleep(0.5)  # A master hears of the put, and of the drop.
+    if fault == "restart":
+        cluster.restart_masters()
+    if fault == "failover":
+        max(cluster.masters, key=leads).kill()
+    for link in to_masters:
+        link.refuse(False)
+    until(lambda: generation_at(at_target, CHANGED) is None)
+    assert generation_at(at_other, CHANGED) == 2
 
 
 @pytest.mark.parametrize("first_node", [0, 1])

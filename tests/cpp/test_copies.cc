@@ -64,7 +64,8 @@ class SmallCluster : public Cluster {
   void take_copy(size_t at, const LentBlock& lent, Nanos asked_at) {
     Replicas& own = node(at).blocks().replicas;
     const SlotId slot = own.reserve(lent.about, asked_at).value().slot;
-    REQUIRE(own.commit(lent.about, slot, wire::CopyReason::kRepair, asked_at, 0) == Status::kOk);
+    REQUIRE(own.commit(lent.about, slot, wire::CopyReason::kRepair, asked_at, asked_at, 0) ==
+            Status::kOk);
   }
   size_t replicas(uint32_t block) const {
     return static_cast<size_t>(std::ranges::count_if(running(), [&](const NodeProcess* node) {
@@ -160,6 +161,72 @@ TEST_CASE("a copy that arrives after its name was put again is dropped") {
   CHECK(cluster.nodes[1].process->blocks().size() == 1);
 }
 
+TEST_CASE("a copy gives way to a later put of which the master has not heard") {
+  SmallCluster cluster(3);
+  const std::string name = "a name";
+  cluster.put(0, 1, 1, 1, {&name, 1});
+  cluster.run(kSecond);
+  const LentBlock lent = cluster.lend(0, 1);
+  const Nanos asked_at = cluster.now();
+  cluster.put(1, 1, 1, 2, {&name, 1});
+  cluster.run(kSecond);
+  cluster.take_copy(2, lent, asked_at);
+  SUBCASE("its node rejoins first") { cluster.freeze(1, 100 * kSecond); }
+  SUBCASE("its node rejoins last") { cluster.freeze(2, 100 * kSecond); }
+  SUBCASE("the master fails again before it has asked the other node") {
+    cluster.freeze(1, 100 * kSecond);
+    cluster.start(cluster.masters[0]);
+    cluster.run(10 * kSecond);
+  }
+  cluster.start(cluster.masters[0]);
+  cluster.run(110 * kSecond);
+  CHECK(cluster.replicas(1) == 1);
+  CHECK(cluster.nodes[1].process->blocks().size() == 1);
+}
+
+TEST_CASE("a copy gives way to a later put although both values have left their nodes") {
+  SmallCluster cluster(3);
+  const std::string name = "a name";
+  cluster.put(0, 1, 1, 1, {&name, 1});
+  const LentBlock lent = cluster.lend(0, 1);
+  const Nanos asked_at = cluster.now();
+  for (const uint32_t value : {1, 2}) {
+    if (value == 2) cluster.put(1, 1, 1, value, {&name, 1});
+    cluster.run(kSecond);
+    cluster.flood(value - 1, 100 * value);
+    cluster.run(kSecond);
+  }
+  cluster.take_copy(2, lent, asked_at);
+  cluster.run(kSecond);
+  CHECK(cluster.replicas(1) == 0);
+}
+
+TEST_CASE("the date of a copied value spares the values that come after it") {
+  SmallCluster cluster(3);
+  const std::string name = "a name";
+  cluster.put(0, 1, 2, 1, {&name, 1});
+  cluster.run(5 * kSecond);
+  REQUIRE(cluster.replicas(1) == 2);
+  for (const uint32_t at : {0, 1, 2}) cluster.flood(at, 100 * (at + 1));
+  cluster.run(kSecond);
+  REQUIRE(cluster.replicas(1) == 0);
+  SUBCASE("under its name") { cluster.put(0, 1, 2, 2, {&name, 1}); }
+  SUBCASE("under its key alone, which the node does not date") { cluster.put(2, 1, 2, 2); }
+  cluster.run(5 * kSecond);
+  CHECK(cluster.replicas(1) == 2);
+}
+
+TEST_CASE("the dates of a copied name leave two upserts to agree by themselves") {
+  SmallCluster cluster(3);
+  const std::string name = "a name";
+  cluster.put(0, 1, 1, 1, {&name, 1}, true);
+  cluster.take_copy(1, cluster.lend(0, 1), cluster.now());
+  cluster.run(kSecond);
+  cluster.put(2, 1, 1, 2, {&name, 1}, true);
+  cluster.run(kSecond);
+  CHECK(cluster.replicas(1) == 3);
+}
+
 TEST_CASE("a copy goes with the value whose put is reported late") {
   SmallCluster cluster(3);
   const std::string name = "a name";
@@ -212,7 +279,7 @@ TEST_CASE("old news of a replaced value spares a value whose arrival the node ha
   blocks.stripes.for_each([&](const LockedStripe& stripe) {
     const BlockName other = blocks.stripes.name(key_of(2), space);
     for (size_t i = 0; i < kBatchBlocksMax / kStripes; ++i)
-      blocks.table.named_puts().add(stripe, other, true, cluster.now());
+      blocks.table.named_puts().add(stripe, {other.fingerprint(), cluster.now(), {}, true});
   });
   cluster.run(100 * kSecond);
   using enum BlockTable::LateCopy;

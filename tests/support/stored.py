@@ -56,12 +56,12 @@ class Stored(ExitStack):
         node = NodeProcess(self.folder, host=on_host(self.folder, host), **options)
         self.callback(node.kill)
         self.nodes.append(node)
-        self.wait_for(node)
+        self.wait_for(node, options.get("advertise"))
         return node
 
-    def wait_for(self, node):
+    def wait_for(self, node, advertised=None):
         until(lambda: readiness(node) == "ok")
-        until(lambda: all(node.address in members(master) for master in self.masters))
+        until(lambda: all((advertised or node.address) in members(each) for each in self.masters))
         with self.store(node.address) as store:
             until(lambda: (usage := store.usage()).ssd_on or not usage.ssd_disks)
 

@@ -182,6 +182,7 @@ class NodeProcess : public Process {
                          source.ask(wire::Pull{next->order.keys, next->bytes_max}, &pulled,
                                     timing.copies.pull, &bytes) == Result::kDone &&
                          Pulls::is_valid_reply(*next, pulled, bytes.size());
+      next->answered_at = world_.now();
       for (size_t i = 0; whole && i < pulled.blocks.size(); ++i)
         commit(*next, pulled.blocks[i], std::span(bytes).subspan(i * kLength, kLength));
       agent->pulls.end(std::move(*next),
