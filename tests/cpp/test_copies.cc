@@ -61,6 +61,13 @@ class SmallCluster : public Cluster {
     node(at).blocks().replicas.end_loan(lent.at(0));
     return std::move(lent[0]);
   }
+  // The copy does not say when its value was put, so a test may pretend that it was lent later.
+  LentBlock lend_undated(size_t at, uint32_t block) {
+    LentBlock lent = lend(at, block);
+    lent.about.put_age_min = 0;
+    lent.about.put_age_max = -kLongAgo;
+    return lent;
+  }
   void take_copy(size_t at, const LentBlock& lent, Nanos asked_at) {
     Replicas& own = node(at).blocks().replicas;
     const SlotId slot = own.reserve(lent.about, asked_at).value().slot;
@@ -149,7 +156,7 @@ TEST_CASE("a copy that arrives after its name was put again is dropped") {
   const std::string name = "a name";
   cluster.put(0, 1, 1, 1, {&name, 1});
   cluster.run(kSecond);
-  const LentBlock lent = cluster.lend(0, 1);
+  const LentBlock lent = cluster.lend_undated(0, 1);
   const Nanos asked_at = cluster.now() + pause;
   cluster.put(1, 1, 1, 2, {&name, 1});
   cluster.run(kSecond + pause);
@@ -231,7 +238,7 @@ TEST_CASE("a copy goes with the value whose put is reported late") {
   SmallCluster cluster(3);
   const std::string name = "a name";
   cluster.put(0, 1, 1, 1, {&name, 1});
-  const LentBlock lent = cluster.lend(0, 1);
+  const LentBlock lent = cluster.lend_undated(0, 1);
   cluster.freeze(0, 100 * kSecond);
   cluster.run(kSecond);
   cluster.put(1, 1, 1, 2, {&name, 1});
