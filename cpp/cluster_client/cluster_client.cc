@@ -5,7 +5,6 @@
 #include <map>
 #include <thread>
 
-#include "cluster_client/holders.h"
 #include "transfer/group_match.h"
 #include "values/notices.h"
 #include "values/timing.h"
@@ -113,10 +112,21 @@ size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
 size_t ClusterClient::apply_at_holders(KeyOperation operation, Keys keys, PinLimit limit) {
   const Deadline wait = map_.master().default_wait();
   map_.require_known(wait, "nothing was changed");
+  KeysByHolders groups = find_holders(map_, operation, keys, wait);
+  const size_t count = apply_to_groups(operation, groups, limit);
+  // A missed touch is harmless, but a missed pin loses the block. So only a pin looks further.
+  const bool pins = operation == KeyOperation::kPin || operation == KeyOperation::kKeep;
+  const std::vector<BlockKey>& missing = groups[{}];
+  if (!pins || missing.empty()) return count;
+  return count + apply_to_groups(operation, find_own_puts(map_, missing), limit);
+}
+
+size_t ClusterClient::apply_to_groups(KeyOperation operation, const KeysByHolders& groups,
+                                      PinLimit limit) {
   size_t count = 0;
-  for (const auto& [holders, group] : find_holders(map_, operation, keys, wait)) {
+  for (const auto& [holders, group] : groups) {
     size_t most = 0;
-    // A silent node may have used up `wait`, which must not cost a slow node its turn.
+    // Each group has its own deadline, so that a silent node does not cost a slow one its turn.
     map_.await_any(holders, map_.master().default_wait());
     std::vector<SessionPins::Pinned> pinned;
     // Do not throw a node's error at once. The call still succeeds if another replica answers.

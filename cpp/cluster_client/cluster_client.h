@@ -15,6 +15,7 @@
 #include "cluster_client/cluster_matcher.h"
 #include "cluster_client/cluster_reader.h"
 #include "cluster_client/cluster_writer.h"
+#include "cluster_client/holders.h"
 
 namespace kvstore {
 
@@ -129,6 +130,7 @@ class ClusterClient final : public Transport {
 
  private:
   size_t apply_at_holders(KeyOperation operation, Keys keys, PinLimit limit);
+  size_t apply_to_groups(KeyOperation operation, const KeysByHolders& groups, PinLimit limit);
 
   ClusterMap map_;
   SessionPins pins_;

@@ -7,75 +7,47 @@
 namespace kvstore {
 namespace {
 
-// UnindexedBlocks asks the nodes to which this client has put blocks which of the keys they hold.
-class UnindexedBlocks {
- public:
-  UnindexedBlocks(ClusterMap& map, KeySpan keys) : map_(map), keys_(keys) {}
-
-  // Asks the nodes that took a put without a master's knowledge. It does not wait for a slow one.
-  void ask_unreported() {
-    ask(
-        [&](const ClusterMap::Member& member, const NodeClient& client) {
-          const Nanos at = client.unreported_put_at();
-          return at > recent_ || (at != kLongAgo && member.suspect.load());
-        },
-        std::nullopt);
-  }
-  // Asks every node that has just taken a put, since it may have told only another master.
-  void ask_recent(const Deadline& wait) {
-    ask([&](auto&, const NodeClient& client) { return client.put_at() > recent_; }, wait);
-  }
-
-  bool empty() const { return answers_.empty(); }
-  ClusterMap::Members with_holders_of(size_t key, ClusterMap::Members known) const {
-    for (const auto& [member, held] : answers_) {
-      if (held[key] && std::ranges::count(known, member) == 0) known.push_back(member);
-    }
-    return known;
-  }
-
- private:
-  using Answer = std::pair<ClusterMap::MemberPtr, std::vector<bool>>;
-
-  void ask(const auto& is_wanted, const std::optional<Deadline>& wait) {
-    std::vector<Answer> asked;
-    for (const ClusterMap::MemberPtr& member : map_.members()) {
-      const std::lock_guard lock(member->mutex);
-      if (member->client != nullptr && is_wanted(*member, *member->client) &&
-          !member->fenced.load() && std::ranges::count(answers_, member, &Answer::first) == 0)
-        asked.emplace_back(member, std::vector<bool>());
-    }
-    if (asked.empty()) return;
-    ClusterMap::fan_out(asked.size(), [&](size_t i) {
-      auto& [member, held] = asked[i];
-      if (wait) map_.await_any({&member, 1}, *wait);
-      const auto client = map_.client_of(*member);
-      try {
-        if (client != nullptr) held = wait ? client->exists(keys_, *wait) : client->exists(keys_);
-      } catch (const std::system_error&) {  // The blocks of an unreachable node count as missing.
-        held.clear();
-      }
-    });
-    for (Answer& answer : asked) {
-      if (!answer.second.empty()) answers_.push_back(std::move(answer));
-    }
-  }
-
-  ClusterMap& map_;
-  const KeySpan keys_;
-  // A call's first node may have answered a whole timeout before the call returned.
-  const Nanos recent_ = monotonic_now() - map_.master().options().timeout - timing.member.report;
-  std::vector<Answer> answers_;
+struct Answer {
+  ClusterMap::MemberPtr member;
+  std::vector<bool> held{};
 };
 
+// Asks the wanted nodes in parallel which of the keys they hold. Without `wait`, it skips late nodes.
+std::vector<Answer> ask_after_puts(ClusterMap& map, KeySpan keys, const auto& is_wanted,
+                                   const std::optional<Deadline>& wait) {
+  std::vector<Answer> answers;
+  for (const ClusterMap::MemberPtr& member : map.members()) {
+    const std::lock_guard lock(member->mutex);
+    if (member->client != nullptr && member->client->has_put() && !member->fenced.load() &&
+        is_wanted(*member))
+      answers.push_back({member});
+  }
+  if (answers.empty()) return answers;
+  ClusterMap::fan_out(answers.size(), [&](size_t i) {
+    auto& [member, held] = answers[i];
+    if (wait) map.await_any({&member, 1}, *wait);
+    const auto client = map.client_of(*member);
+    try {
+      if (client != nullptr) held = wait ? client->exists(keys, *wait) : client->exists(keys);
+    } catch (const std::system_error&) {  // The blocks of an unreachable node count as missing.
+      held.clear();
+    }
+  });
+  std::erase_if(answers, [](const Answer& answer) { return answer.held.empty(); });
+  return answers;
+}
+
 KeysByHolders group_by_holders(KeySpan keys, const std::vector<ClusterMap::Run>& runs,
-                               const UnindexedBlocks& unindexed) {
+                               const std::vector<Answer>& answers) {
   KeysByHolders groups;
   size_t at = 0;
   for (const ClusterMap::Run& run : runs) {
     for (const size_t end = at + run.blocks; at < end;) {
-      const ClusterMap::Members holders = unindexed.with_holders_of(at, run.holders);
-      const KeySpan some = keys.subspan(at, unindexed.empty() ? run.blocks : 1);
+      ClusterMap::Members holders = run.holders;
+      for (const auto& [member, held] : answers) {
+        if (held[at] && std::ranges::count(holders, member) == 0) holders.push_back(member);
+      }
+      const KeySpan some = keys.subspan(at, answers.empty() ? run.blocks : 1);
       std::ranges::copy(some, std::back_inserter(groups[holders.empty() ? run.late : holders]));
       at += some.size();
     }
@@ -88,26 +60,26 @@ KeysByHolders group_by_holders(KeySpan keys, const std::vector<ClusterMap::Run>&
 KeysByHolders find_holders(ClusterMap& map, KeyOperation operation, KeySpan keys,
                            const Deadline& wait) {
   std::vector<ClusterMap::Run> runs = map.locate_all(keys, wait);
-  UnindexedBlocks unindexed(map, keys);
   if (operation == KeyOperation::kPrefetchLater) {
     // Prefetch only the replica that a later read will use.
     for (ClusterMap::Run& run : runs) {
       if (!run.readers.empty()) run.holders = {run.readers.front()};
     }
-    return group_by_holders(keys, runs, unindexed);
+    return group_by_holders(keys, runs, {});
   }
-  unindexed.ask_unreported();
-  KeysByHolders groups = group_by_holders(keys, runs, unindexed);
-  // A missed touch is harmless, but a missed pin loses the block. So only a pin looks further.
-  const bool pins = operation == KeyOperation::kPin || operation == KeyOperation::kKeep;
-  const auto has_no_answer = [&](const ClusterMap::Members& holders) {
-    return std::ranges::none_of(holders,
-                                [&](auto& one) { return map.client_of(*one, 0) != nullptr; });
+  const Nanos recent = monotonic_now() - timing.cluster.unreported_put;
+  const auto cannot_report = [&](const ClusterMap::Member& member) {
+    return member.suspect.load() || member.client->unreported_put_at() > recent;
   };
-  if (!pins || std::ranges::none_of(groups, has_no_answer, &KeysByHolders::value_type::first))
-    return groups;
-  unindexed.ask_recent(wait);
-  return group_by_holders(keys, runs, unindexed);
+  return group_by_holders(keys, runs, ask_after_puts(map, keys, cannot_report, std::nullopt));
+}
+
+KeysByHolders find_own_puts(ClusterMap& map, KeySpan keys) {
+  const NodeSession& master = map.master();
+  const Deadline wait =
+      master.default_wait(std::min(master.options().timeout, timing.cluster.own_put_search));
+  const auto answers = ask_after_puts(map, keys, [](const auto&) { return true; }, wait);
+  return group_by_holders(keys, {{keys.size(), {}, {}}}, answers);
 }
 
 }  // namespace kvstore

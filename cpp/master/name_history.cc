@@ -79,8 +79,7 @@ void NameHistory::note_date(wire::NamedPut date, wire::NamedPuts* passed,
   };
   const Value* const known = dated_.find(date.key);
   answer_with(known);
-  if (const Latest* const put = latest_.find(date.key); put != nullptr && !put->is_upsert)
-    answer_with(put);
+  answer_with(latest_.find(date.key));
   const bool is_news = known == nullptr || known->at < date.at;
   if (is_news) dated_.set(date.key, value_of(date, passed->digest, date.at));
   if (is_news || is_copy) passed->puts.push_back(date);

@@ -8,7 +8,7 @@
 //
 // That is not enough for a copy whose source has lost the value, or whose leader has failed. So a node
 // tells every master of each copy, and the masters hand the dates of such a name's values around
-// (kDated). A date drops only a value that is certainly earlier, so any master may send one at any time.
+// (kDated). A date drops only a copy that is certainly earlier, so any master may send one at any time.
 // Threads: any.
 #pragma once
 
@@ -57,7 +57,7 @@ class NameHistory {
   std::mutex mutex_;
   RecentKeys<Latest, 65536> latest_;
   Values replaced_;
-  Values dated_;  // It has the value with the latest date of each name that has been copied.
+  Values dated_;  // For each copied name, it has the latest date that a node has reported.
 };
 
 }  // namespace kvstore

@@ -132,9 +132,6 @@ Nanos Reporter::on_lost(const std::string& error, Nanos now) {
   for (const NamedPutLog::Put& put : connection_.named_puts)
     node_.blocks().table.named_puts().queue(put);
   heard_before_ = std::max(heard_before_, connection_.heard_at);
-  // The master may have failed before it had compared the last copies with the other nodes' values.
-  copies_told_until_ = std::min(copies_told_until_, heard_before_ - timing.copies.copy_ttl);
-  copies_taken_until_ = copies_told_until_;
   if (std::exchange(connection_, {}).number != 0) {
     node_.report_rounds().lose(index_);
     // Some puts may be waiting for an acknowledgement from the master that we just lost. Wake them
@@ -207,7 +204,7 @@ void Reporter::begin_round(Nanos now) {
   if (!sent.resyncs && !agent_.orders.follows_other(index_))
     sent.named_puts = node_.blocks().table.named_puts().take();
   if (!sent.resyncs)
-    sent.named_copies = node_.blocks().table.named_puts().copies_after(&copies_taken_until_);
+    sent.named_copies = node_.blocks().table.named_puts().copies_after(&sent.copies_taken_until);
   const wire::CopyDelta& delta = sent.delta;
   std::vector<uint64_t> applied = take_durable_removals();
   // After a restart, keep sending the `restoring` flag until the node has reported all of its old
@@ -414,10 +411,7 @@ bool Reporter::on_reply(wire::Reported reply, Nanos now) {
   if (!reply.known) return false;
   sent.heard_at = sent.asked_at;
   sent.answered_at = now;
-  if (sent.unsent.empty() && !sent.resyncs) {
-    sent.named_puts.clear();
-    copies_told_until_ = copies_taken_until_;
-  }
+  if (sent.unsent.empty() && !sent.resyncs) sent.named_puts.clear();
   failovers_left_ = addresses_.size() - 1;
   Revocations& revocations = *agent_.options.revocations;
   revocations.merge(reply.revocations);

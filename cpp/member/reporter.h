@@ -61,7 +61,9 @@ class Reporter {
     wire::CopyDelta delta;
     // These puts are sent with `delta`, and kept until the master has answered.
     std::vector<NamedPutLog::Put> named_puts;
-    std::vector<NamedPutLog::Put> named_copies;  // Unlike the puts, these go to every master.
+    // The copies go to every master, and again on each connection, since it may have forgotten them.
+    std::vector<NamedPutLog::Put> named_copies;
+    Nanos copies_taken_until = kLongAgo;
     // The next report answers this master's news of replaced values.
     std::vector<wire::NamedPuts> named_answers;
     // These are the times of the latest report, of the latest report that got a reply, and of the
@@ -103,8 +105,6 @@ class Reporter {
   wire::NodeHealth health_;
   Nanos counted_at_ = 0, replied_at_ = 0, usage_reported_at_ = 0;
   Nanos heard_before_ = 0;  // This is `heard_at` of the previous connection.
-  // The copies of names that arrived until these times are in a report, and in an answered one.
-  Nanos copies_taken_until_ = kLongAgo, copies_told_until_ = kLongAgo;
   uint32_t drain_reported_ = 0;
   bool was_restoring_ = true;
   uint64_t usage_requests_ = 0, committed_reported_ = 0;

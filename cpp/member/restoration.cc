@@ -73,7 +73,7 @@ wire::NamedPuts Restoration::on_puts(const wire::NamedPuts& named, Nanos base, b
       replaced = table.drop_older_value(put, *space, is_dated);
     } else if (put.kind == kDated) {
       std::optional<wire::NamedPut> later;
-      replaced = table.drop_earlier_value(put, *space, &later);
+      replaced = table.drop_earlier_copy(put, *space, &later);
       if (later) answers.puts.push_back(*later);
     }
     has_dropped |= replaced != BlockTable::Replaced::kNothing;

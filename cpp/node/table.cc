@@ -72,16 +72,12 @@ void BlockTable::note_arrival(const LockedStripe& stripe, const BlockName& name,
                               const Committing& block, bool is_put) {
   using enum wire::NamedPut::Kind;
   const Nanos now = monotonic_now();
-  const uint32_t content_id = content_id_of(block.parts);
-  if (!is_put) {
-    named_puts_.add(stripe, {name.fingerprint(), now, block.put_time});
-    named_puts_.add_copy({block.space, {block.key, content_id, block.put_time.earliest, kCopied}},
-                         now);
-    return;
-  }
-  // An upsert's date must drop no value, because the upsert removes it and takes over its pins.
-  named_puts_.add(stripe, {name.fingerprint(), now, {block.of_upsert ? kLongAgo : now, now}, true});
-  named_puts_.queue({block.space, {block.key, content_id, now, block.of_upsert ? kUpsert : kPut}});
+  const NamedPutLog::PutTime time = is_put ? NamedPutLog::PutTime{now, now} : block.put_time;
+  named_puts_.add(stripe, {name.fingerprint(), now, time, is_put});
+  const auto kind = !is_put ? kCopied : block.of_upsert ? kUpsert : kPut;
+  const NamedPutLog::Put news{block.space,
+                              {block.key, content_id_of(block.parts), time.earliest, kind}};
+  is_put ? named_puts_.queue(news) : named_puts_.add_copy(news, now);
 }
 
 // Returns kOk if the block may be inserted into the table. If that block is also on the SSD,
@@ -516,16 +512,21 @@ BlockTable::Replaced BlockTable::drop_older_value(const wire::NamedPut& put, con
   return replaced;
 }
 
-BlockTable::Replaced BlockTable::drop_earlier_value(const wire::NamedPut& other,
-                                                    const Namespace& space,
-                                                    std::optional<wire::NamedPut>* later) {
+BlockTable::Replaced BlockTable::drop_earlier_copy(const wire::NamedPut& other,
+                                                   const Namespace& space,
+                                                   std::optional<wire::NamedPut>* later) {
   const BlockName name = stripes_.name(other.key, space);
   const auto [stripe, id] = stripes_.find(name);
   const auto value = value_of(stripe, id, name);
   if (!value || !value->is_named || value->content_id == other.content_id)
     return Replaced::kNothing;
-  const NamedPutLog::PutTime own = named_puts_.last_arrival(stripe, name).put;
-  if (own.latest < other.at) return erase_replaced(stripe, id, name);
+  const NamedPutLog::Arrival& arrival = named_puts_.last_arrival(stripe, name);
+  const NamedPutLog::PutTime own = arrival.put;
+  // Only a copy goes. Two upserts must find each other's values, to agree on one and on its pins.
+  const bool is_copy = !arrival.is_put && arrival.fingerprint == name.fingerprint();
+  // The other date has aged on other hosts' clocks, whose rates may differ by 200 ppm.
+  const Nanos drift = (monotonic_now() - own.latest) / 5'000;
+  if (is_copy && own.latest + drift < other.at) return erase_replaced(stripe, id, name);
   if (own.earliest > other.at)
     *later = {other.key, value->content_id, own.earliest, wire::NamedPut::Kind::kDated};
   return Replaced::kNothing;

@@ -155,10 +155,10 @@ class BlockTable {
   // put later. `is_dated` is false if `put.at` only says when this node's absence began.
   enum class Replaced : uint8_t { kNothing, kValue, kKeptValue };
   Replaced drop_older_value(const wire::NamedPut& put, const Namespace& space, bool is_dated);
-  // Drops the node's value of a name if it was certainly put before this other value. If it stays
-  // and its date is the later one, `*later` gets that date.
-  Replaced drop_earlier_value(const wire::NamedPut& other, const Namespace& space,
-                              std::optional<wire::NamedPut>* later);
+  // Drops the node's copy of a name if its value was certainly put before this other value. If the
+  // node's value stays and its date is the later one, `*later` gets that date.
+  Replaced drop_earlier_copy(const wire::NamedPut& other, const Namespace& space,
+                             std::optional<wire::NamedPut>* later);
   // Gives this value a persistent pin, unless a client has removed or unpinned its name meanwhile.
   void take_pin(const wire::NamedPut& put, const Namespace& space);
   // Drops this value if it has come from another node while a put was replacing it there.

@@ -398,8 +398,8 @@ PutOutcome NodeClient::finish_put(RemoteGrants& grants, size_t end, Io io, wire:
 
 PutOutcome NodeClient::outcome_of(wire::PutDone done, uint64_t incarnation) {
   session_->saw_version(done.namespace_version, incarnation);
-  put_at_.store(monotonic_now(), std::memory_order_relaxed);
-  if (!done.visible) unreported_put_at_.store(put_at(), std::memory_order_relaxed);
+  has_put_.store(true, std::memory_order_relaxed);
+  if (!done.visible) unreported_put_at_.store(monotonic_now(), std::memory_order_relaxed);
   PutOutcome outcome{std::move(done.statuses), done.parent_held, done.stale,
                      shown(std::move(done.message)), done.visible};
   outcome.load = done.load;

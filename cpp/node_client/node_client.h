@@ -199,8 +199,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::vector<BlockKey> take_evicted() override { return {}; }
   void end() override;
 
-  // These say when the node last answered a put, and one that it could report to no master.
-  Nanos put_at() const { return put_at_.load(std::memory_order_relaxed); }
+  bool has_put() const { return has_put_.load(std::memory_order_relaxed); }
+  // Returns when the node last answered a put that it could report to no master.
   Nanos unreported_put_at() const { return unreported_put_at_.load(std::memory_order_relaxed); }
 
   // ---- methods that the data paths call
@@ -277,7 +277,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   // after reconnecting.
   const uint64_t pin_owner_ = random_id().low | 1;
   std::atomic<uint64_t> num_inline_puts_{0};
-  std::atomic<Nanos> put_at_{kLongAgo}, unreported_put_at_{kLongAgo};
+  std::atomic<bool> has_put_{false};
+  std::atomic<Nanos> unreported_put_at_{kLongAgo};
   SessionPins pins_;  // In a cluster, pins_ stays empty because ClusterClient tracks the pins.
   std::atomic<uint64_t> views_{0};  // views_ counts the open leases of zero-copy views.
   // views_likely_ is true if the caller's last read was zero-copy. The next lookup then requests

@@ -94,6 +94,11 @@ struct ClusterTiming {
   Nanos load_ttl_max = 1'000 * kMillisecond;
   // After the master reports that no node has room, the client waits this long before asking again.
   Nanos no_room_pause = 5 * kMillisecond;
+  // This long after a put that no master has heard of, the index has it or its node is suspect.
+  Nanos unreported_put = 10'000 * kMillisecond;
+  // A pin looks this long on the nodes for the blocks that the index lacks. A slow node answers in
+  // that time, and a frozen one does not cost the call's whole timeout.
+  Nanos own_put_search = 1'000 * kMillisecond;
   // A node is never marked as slow for a request that takes less than this, because CPU contention
   // alone can cause such a delay.
   Nanos slow_call = 10 * kMillisecond;

@@ -9,7 +9,7 @@
 
 namespace kvstore::wire {
 
-// One message carries at most this many puts.
+// One list carries at most this many puts.
 inline constexpr uint32_t kNamedPutsMax = 1 << 17;
 
 struct NamedPut {
@@ -31,8 +31,8 @@ struct NamedPut {
     kStays,     // This answers kReplaced: a client has put that value at the node, which keeps it.
     // The node has copied this value from another node. `at` is the earliest time of its put.
     kCopied,
-    // This only dates a value's put. A node drops its own value if that is certainly earlier, and
-    // answers with the date of its own if that is later.
+    // This only dates a value's put. A node drops a copy whose value is certainly earlier, and
+    // answers with the date of its own value if that is later.
     kDated,
   };
   Kind kind = Kind::kPut;

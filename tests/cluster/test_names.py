@@ -283,15 +283,29 @@ def test_a_pin_finds_the_blocks_on_several_nodes_without_a_master(cluster):
 
 
 @on_etcd
-def test_a_pin_finds_a_block_of_which_only_another_master_has_heard(cluster):
+@pytest.mark.parametrize("lasts", [False, True])
+def test_a_pin_finds_a_block_of_which_only_another_master_has_heard(cluster, set_timing, lasts):
+    set_timing(own_put_search=20)
     link = cluster.enter_context(Relay(cluster.masters[0].address))
     node = cluster.node("a", master=f"{link.address},{cluster.masters[1].address}")
     store = cluster.store(cluster.masters[0].address, block_bytes=None)
     link.freeze()
     names = [str(number) for number in range(900)]
     assert store.put(names, [b"value"] * len(names), chain=False).ok
+    if lasts:
+        until(lambda: store.touch(names) == len(names))
     assert store.pin(names, keep=True) == len(names)
     assert sum(each.kept for each in store_at(cluster, node).list()) == len(names)
+
+
+def test_a_frozen_node_does_not_hold_up_the_pin_of_a_missing_name(cluster):
+    good, frozen = cluster.node("good"), cluster.node("frozen")
+    store = cluster.store(block_bytes=None, timeout_s=3600, match_timeout_s=1)
+    for name, node in (("here", good), ("other", frozen)):
+        assert store.put([name], [b"value"], node=node.address).ok
+    catch_up(cluster)
+    with frozen.paused():
+        assert store.pin(["here", "missing"]) == 1
 
 
 def test_a_put_right_after_a_removal_does_not_count_as_replaced(cluster):

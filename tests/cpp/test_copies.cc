@@ -181,9 +181,9 @@ TEST_CASE("a copy gives way to a later put of which the master has not heard") {
   SUBCASE("its node rejoins first") { cluster.freeze(1, 100 * kSecond); }
   SUBCASE("its node rejoins last") { cluster.freeze(2, 100 * kSecond); }
   SUBCASE("the master fails again before it has asked the other node") {
-    cluster.freeze(1, 100 * kSecond);
+    cluster.freeze(1, 200 * kSecond);
     cluster.start(cluster.masters[0]);
-    cluster.run(10 * kSecond);
+    cluster.run(100 * kSecond);
   }
   cluster.start(cluster.masters[0]);
   cluster.run(110 * kSecond);
@@ -231,7 +231,25 @@ TEST_CASE("the dates of a copied name leave two upserts to agree by themselves")
   cluster.run(kSecond);
   cluster.put(2, 1, 1, 2, {&name, 1}, true);
   cluster.run(kSecond);
-  CHECK(cluster.replicas(1) == 3);
+  for (const size_t at : {0, 2}) CHECK(cluster.nodes[at].process->blocks().size() == 1);
+}
+
+TEST_CASE("a date that has aged on a slower clock spares the copy of a later value") {
+  SmallCluster cluster(2);
+  const std::string name = "a name";
+  const Nanos put_at = cluster.now();
+  cluster.put(0, 1, 1, 2, {&name, 1});
+  cluster.take_copy(1, cluster.lend(0, 1), put_at);
+  cluster.run(1000 * kSecond);
+  Blocks& blocks = cluster.node(1).blocks();
+  const auto is_dropped_by = [&](Nanos date) {
+    std::optional<wire::NamedPut> later;
+    return blocks.table.drop_earlier_copy({key_of(1), 7, date},
+                                          *blocks.namespaces.open(std::string(kKeyBytes, 'n')),
+                                          &later) != BlockTable::Replaced::kNothing;
+  };
+  CHECK_FALSE(is_dropped_by(put_at + kSecond / 10));
+  CHECK(is_dropped_by(put_at + kSecond));
 }
 
 TEST_CASE("a copy goes with the value whose put is reported late") {

@@ -233,7 +233,7 @@ class Objects:
         return found
 
     def _writer(self, config: ReplicateConfig) -> kvstore.Store:
-        """Returns the client for these puts. Only it finds them on a node without a master."""
+        """Returns the client for such puts and their pins, which no master may have heard of."""
         replicas, local = min(config.replica_num, REPLICAS_MAX), config.prefer_alloc_in_same_node
         with self._lock:
             if (replicas, local) not in self._writers:
