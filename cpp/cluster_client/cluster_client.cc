@@ -112,13 +112,10 @@ size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
 size_t ClusterClient::apply_at_holders(KeyOperation operation, Keys keys, PinLimit limit) {
   const Deadline wait = map_.master().default_wait();
   map_.require_known(wait, "nothing was changed");
-  KeysByHolders groups = find_holders(map_, operation, keys, wait);
+  HolderSearch search(map_, operation);
+  KeysByHolders groups = search.find(keys, wait);
   const size_t count = apply_to_groups(operation, groups, limit);
-  // A missed touch is harmless, but a missed pin loses the block. So only a pin looks further.
-  const bool pins = operation == KeyOperation::kPin || operation == KeyOperation::kKeep;
-  const std::vector<BlockKey>& missing = groups[{}];
-  if (!pins || missing.empty()) return count;
-  return count + apply_to_groups(operation, find_own_puts(map_, missing), limit);
+  return count + apply_to_groups(operation, search.find_missed(groups[{}]), limit);
 }
 
 size_t ClusterClient::apply_to_groups(KeyOperation operation, const KeysByHolders& groups,

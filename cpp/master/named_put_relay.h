@@ -11,7 +11,7 @@
 //
 // If a put is reported after a later one, its node hears of the later one, and the other nodes hear
 // that its value was replaced (name_history.h). The history's dates go only to connected nodes, since a
-// node gets them again when it rejoins and reports the names.
+// node that rejoins gets those that the history still has.
 //
 // The queues are bounded. A put that does not fit is forgotten, and never costs another block.
 // Callers hold Members::lock(), except for locate(), and pass `now`.

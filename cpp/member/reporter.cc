@@ -270,7 +270,8 @@ bool Reporter::is_report_due(Nanos now) const {
 }
 
 // A put may have waited long for a master. If its value has been removed since, it replaces no other.
-// An upsert has removed the other values itself, so it matters only while its own value is here.
+// An upsert has removed the other values itself, so it matters only while its own value is here. So
+// does a copy.
 void Reporter::drop_outdated_puts(Nanos now) {
   BlockTable& table = node_.blocks().table;
   std::erase_if(connection_.named_puts, [&](const NamedPutLog::Put& own) {
@@ -278,6 +279,9 @@ void Reporter::drop_outdated_puts(Nanos now) {
     if (put.at >= now - timing.member.orders_poll) return false;
     return table.removed_since(put.key, *space, put.at) ||
            (put.kind == wire::NamedPut::Kind::kUpsert && !table.has_value(put, *space));
+  });
+  std::erase_if(connection_.named_copies, [&](const NamedPutLog::Put& copy) {
+    return !table.has_value(copy.put, *copy.space);
   });
 }
 

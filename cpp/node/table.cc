@@ -492,9 +492,15 @@ BlockTable::Replaced BlockTable::drop_older_value(const wire::NamedPut& put, con
   const BlockName name = stripes_.name(put.key, space);
   const auto [stripe, id] = stripes_.find(name);
   const auto value = value_of(stripe, id, name);
-  if (!value || value->content_id == put.content_id) return Replaced::kNothing;
+  if (!value) return Replaced::kNothing;
   const uint32_t own = value->content_id;
+  const Nanos now = monotonic_now();
   NamedPutLog::Arrival& arrival = named_puts_.last_arrival(stripe, name);
+  if (own == put.content_id) {
+    // The value was put again, so a date between its two puts must not drop it.
+    if (put.at > arrival.put.latest) arrival.put.latest = now;
+    return Replaced::kNothing;
+  }
   if (arrival.at >= put.at && arrival.is_put) {
     // The other value is the older one, and its node may not have heard of this one.
     if (!std::exchange(arrival.is_repeated, true))
@@ -502,8 +508,8 @@ BlockTable::Replaced BlockTable::drop_older_value(const wire::NamedPut& put, con
     return Replaced::kNothing;
   }
   // A value was put no later than its last use. If that leaves the order open, both values go.
-  const Nanos now = monotonic_now();
-  const Nanos put_by = std::min(arrival.put.latest, now - clock_.age_of(value->used, now));
+  const Nanos put_by =
+      std::min({arrival.at, arrival.put.latest, now - clock_.age_of(value->used, now)});
   if (is_dated && put_by >= put.at) named_puts_.queue({&space, {put.key, own, put_by}});
   const Replaced replaced = erase_replaced(stripe, id, name);
   if (is_dated)

@@ -96,8 +96,7 @@ struct ClusterTiming {
   Nanos no_room_pause = 5 * kMillisecond;
   // This long after a put that no master has heard of, the index has it or its node is suspect.
   Nanos unreported_put = 10'000 * kMillisecond;
-  // A pin looks this long on the nodes for the blocks that the index lacks. A slow node answers in
-  // that time, and a frozen one does not cost the call's whole timeout.
+  // A pin waits this long for a node that is not known to hold any of its blocks.
   Nanos own_put_search = 1'000 * kMillisecond;
   // A node is never marked as slow for a request that takes less than this, because CPU contention
   // alone can cause such a delay.

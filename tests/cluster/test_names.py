@@ -1,6 +1,7 @@
 """Tests that a name keeps one value when it is put again while its holder is away."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from barrier import barrier
@@ -296,6 +297,27 @@ def test_a_pin_finds_a_block_of_which_only_another_master_has_heard(cluster, set
         until(lambda: store.touch(names) == len(names))
     assert store.pin(names, keep=True) == len(names)
     assert sum(each.kept for each in store_at(cluster, node).list()) == len(names)
+
+
+@pytest.mark.parametrize("is_indexed", [False, True])
+def test_a_pin_waits_for_a_stalled_node_that_has_taken_the_put(cluster, set_timing, is_indexed):
+    set_timing(own_put_search=0.1)
+    link = cluster.enter_context(Relay(cluster.address))
+    node = cluster.node("stalls", master=link.address)
+    cluster.node("linked")
+    store = cluster.store(block_bytes=None, replicas=2 if is_indexed else 1)
+    link.refuse()
+    link.cut()
+    assert store.put(["name"], [b"value"], node=node.address).ok
+    if is_indexed:
+        link.refuse(False)
+        until(lambda: len(store.match_prefix(["name"]).by_node) == 2)
+    with ThreadPoolExecutor(1) as thread:
+        with node.paused():
+            pinned = thread.submit(store.pin, ["name", "missing"], keep=True)
+            time.sleep(1)
+        assert pinned.result() == 1
+    assert [each.kept for each in store_at(cluster, node).list()] == [True]
 
 
 def test_a_frozen_node_does_not_hold_up_the_pin_of_a_missing_name(cluster):

@@ -249,7 +249,13 @@ TEST_CASE("a date that has aged on a slower clock spares the copy of a later val
                                           &later) != BlockTable::Replaced::kNothing;
   };
   CHECK_FALSE(is_dropped_by(put_at + kSecond / 10));
-  CHECK(is_dropped_by(put_at + kSecond));
+  SUBCASE("but not one that is certainly earlier") { CHECK(is_dropped_by(put_at + kSecond)); }
+  SUBCASE("and of a value that has been put again") {
+    cluster.flood(0, 100);
+    cluster.put(0, 1, 1, 2, {&name, 1});
+    cluster.run(kSecond);
+    CHECK_FALSE(is_dropped_by(put_at + kSecond));
+  }
 }
 
 TEST_CASE("a copy goes with the value whose put is reported late") {
