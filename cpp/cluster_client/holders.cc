@@ -32,7 +32,9 @@ KeysByHolders HolderSearch::find(KeySpan keys, const Deadline& wait) {
       run.holders = {run.readers.front()};
     if (!pins()) continue;
     const auto first = std::exchange(next, next + static_cast<ptrdiff_t>(run.blocks));
-    if (run.holders.empty()) last_seen_at_.insert(first, next);
+    if (!run.holders.empty()) continue;
+    likely_holders_.insert(first, next);
+    for (const auto& late : std::exchange(run.late, {})) likely_holders_.insert(late->node.number);
   }
   if (operation_ == KeyOperation::kPrefetchLater) return ask({}, keys, runs);
 
@@ -54,9 +56,9 @@ KeysByHolders HolderSearch::find_missed(KeySpan keys) {
   std::vector<Question> questions;
   for (const ClusterMap::MemberPtr& member : map_.members()) {
     const OwnPuts puts = own_puts_at(*member);
-    const bool was_seen = last_seen_at_.contains(member->node.number) && !member->fenced.load();
-    if (puts != OwnPuts::kNone || was_seen)
-      questions.push_back({member, was_seen || puts == OwnPuts::kUnreported});
+    const bool is_likely = likely_holders_.contains(member->node.number) && !member->fenced.load();
+    if (puts != OwnPuts::kNone || is_likely)
+      questions.push_back({member, is_likely || puts == OwnPuts::kUnreported});
   }
   return ask(std::move(questions), keys, {{keys.size(), {}, {}}});
 }

@@ -1,7 +1,7 @@
 // HolderSearch finds the nodes to which one pin, touch or prefetch must go.
 //
 // The master's index names most of them. But it lacks what this client has put on a node that cannot
-// reach that master, so the client asks such nodes itself. A node that is known to hold some of the
+// reach that master, so the client asks such nodes itself. A node that is likely to hold some of the
 // keys gets the call's timeout. Any other gets a short time, because it may be frozen.
 #pragma once
 
@@ -41,8 +41,8 @@ class HolderSearch {
 
   ClusterMap& map_;
   const KeyOperation operation_;
-  // The location cache has named these nodes for keys that the index lacks.
-  std::set<uint32_t> last_seen_at_;
+  // For the keys that a pin has missed, these nodes are late or were in the location cache.
+  std::set<uint32_t> likely_holders_;
 };
 
 }  // namespace kvstore
