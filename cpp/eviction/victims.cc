@@ -36,19 +36,22 @@ std::optional<LockedEntry> Victims::next_from_plan(const Query& query) {
   return planned_.next_to_evict_first(query.tenant);
 }
 
-SizeClass Victims::oldest_class(Stamp limit) const {
-  std::pair<Stamp, SizeClass> best{kNoStamp, kLargeClass};
+// Reads each class once. Another thread may empty a class meanwhile, and a second look at that class
+// alone would then find no block at all.
+Victims::ClassVictim Victims::first_of_any_class(Stamp limit) const {
+  ClassVictim best{kLargeClass, {}};
   for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
-    if (order_.has_blocks(size_class))
-      best = std::min(best, std::pair(order_.first_of(size_class, limit).stamp, size_class));
+    if (!order_.has_blocks(size_class)) continue;
+    const EvictionOrder::Victim victim = order_.first_of(size_class, limit);
+    if (victim.stamp < best.second.stamp) best = {size_class, victim};
   }
-  return best.second;
+  return best;
 }
 
 std::optional<LockedEntry> Victims::oldest(std::optional<SizeClass> only, Stamp limit) {
   while (true) {
-    const SizeClass size_class = only ? *only : oldest_class(limit);
-    const EvictionOrder::Victim victim = order_.first_of(size_class, limit);
+    const auto [size_class, victim] =
+        only ? ClassVictim{*only, order_.first_of(*only, limit)} : first_of_any_class(limit);
     if (victim.stamp >= limit) return std::nullopt;
     LockedStripe stripe = stripes_.lock_number(victim.stripe);
     const uint32_t id = order_.confirm(stripe, size_class, victim);

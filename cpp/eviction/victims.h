@@ -84,7 +84,8 @@ class Victims {
  private:
   std::optional<LockedEntry> next_from_plan(const Query& query);
   std::optional<LockedEntry> oldest(std::optional<SizeClass> only, Stamp limit);
-  SizeClass oldest_class(Stamp limit) const;
+  using ClassVictim = std::pair<SizeClass, EvictionOrder::Victim>;
+  ClassVictim first_of_any_class(Stamp limit) const;
 
   const uint32_t num_frames_;
   const Stripes& stripes_;
