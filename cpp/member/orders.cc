@@ -172,9 +172,10 @@ std::pair<wire::DrainProgress, bool> Orders::drain_progress(Nanos now) const {
   const Nanos silence = now - replied_at_;
   if (progress.stage == wire::DrainStage::kRunning && silence > timing.copies.drain_silence)
     progress.stage = wire::DrainStage::kNoMaster;
-  const bool electing = progress.stage == wire::DrainStage::kNoMaster &&
-                        silence < timing.copies.drain_election && std::ranges::max(terms_) > 0;
-  return {progress, progress.stage == wire::DrainStage::kRunning || electing};
+  const bool expects_leader = progress.stage == wire::DrainStage::kNoMaster &&
+                              silence < timing.copies.drain_election &&
+                              (std::ranges::max(terms_) > 0 || progress.left > 0);
+  return {progress, progress.stage == wire::DrainStage::kRunning || expects_leader};
 }
 
 }  // namespace kvstore

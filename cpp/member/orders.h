@@ -54,7 +54,8 @@ class Orders {
   void list_blocks(Nanos now);
 
   // Returns the progress of this node's drain, and whether the caller should keep waiting. The
-  // caller should wait while the drain runs, and for a limited time during a leader election.
+  // caller should wait while the drain runs, and for a limited time during a leader election, or
+  // if the leader has left blocks to move.
   std::pair<wire::DrainProgress, bool> drain_progress(Nanos now) const;
 
  private:

@@ -321,6 +321,22 @@ def test_a_stop_drains_the_youngest_first_at_the_copy_rate(pool):
     assert 0 < sum(kept) * BLOCK_BYTES <= 4 * MIB * took_s + MIB
 
 
+@pytest.mark.slow
+def test_a_stop_goes_on_draining_when_the_only_master_has_restarted(pool):
+    old = pool.node("a", 32, stop_s=60, copy_rate="4MiB")
+    for chain in range(24):
+        put(pool.store(old.address), chain)
+    new = pool.node("b", 32)
+    with ThreadPoolExecutor(1) as thread:
+        stopped = thread.submit(old.stop)
+        until(lambda: pool.blocks_at(new) > 0)
+        pool.master.kill()
+        pool.master.start()
+        assert stopped.result() == 0
+    assert "not drained" not in old.log()
+    assert [read(pool.store(new.address), chain) for chain in range(24)] == [CHAIN_BLOCKS] * 24
+
+
 # ---- hot prefixes --------------------------------------------------------------------------------
 
 
