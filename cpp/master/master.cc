@@ -234,7 +234,7 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   if (!reply.known) return reply;
   if (!was_complete) members_.publish();
   registry.on_report(*member, report, &reply);
-  reply.named_puts = named_puts_.exchange(*member, report, std::move(named_puts), now);
+  named_puts_.exchange(*member, report, std::move(named_puts), now, &reply);
   tenancy.on_report(*member, report.usage);
   namespaces.on_report(
       report, [&](const std::string& digest) { return version < 2 || tenancy.has(digest); });

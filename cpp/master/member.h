@@ -192,6 +192,7 @@ struct Member {
   Nanos answered_at = 0;
   // Until this time, the index lists every block that the node may serve (named_put_relay.h).
   Nanos indexed_until = 0;
+  bool lacks_dates = false;  // The node's queue of dates has overflowed (named_put_relay.h).
   // `lost` is true once the node has been unresponsive long enough to trigger re-replication.
   bool lost = false;
   Nanos slow_until = 0, restarts_until = 0;

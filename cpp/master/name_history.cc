@@ -30,6 +30,10 @@ NameHistory::News NameHistory::on_report(const wire::Report& report, Nanos answe
         continue;
       }
       put.at = wire::shifted(put.at, answered_at);
+      if (put.kind == kHeld) {  // These dates are too many to keep, and their node repeats them.
+        passed_dates.puts.push_back({put.key, put.content_id, put.at, kDated});
+        continue;
+      }
       if (put.kind == kCopied || put.kind == kDated) {
         note_date(put, &passed_dates, &answered_dates);
         continue;

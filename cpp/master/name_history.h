@@ -7,8 +7,10 @@
 // client has put the value has the last word (kStays). Only the leader follows the copies.
 //
 // That is not enough for a copy whose source has lost the value, or whose leader has failed. So a node
-// tells every master of each copy, and the masters hand the dates of such a name's values around
-// (kDated). A date drops only a copy that is certainly earlier, so any master may send one at any time.
+// tells every master the date of each copy, and lists all its dates again when it connects. The masters
+// hand these dates to the names' other holders (kDated), so two connected holders compare their values
+// whatever a master has forgotten. A date drops only a copy that is certainly earlier, so any master
+// may send one at any time.
 // Threads: any.
 #pragma once
 

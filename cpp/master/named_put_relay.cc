@@ -46,8 +46,8 @@ std::vector<NamedPutRelay::Puts> NamedPutRelay::with_holders(std::vector<wire::N
   return located;
 }
 
-std::vector<wire::NamedPuts> NamedPutRelay::exchange(Member& member, const wire::Report& report,
-                                                     Located located, Nanos now) {
+void NamedPutRelay::exchange(Member& member, const wire::Report& report, Located located, Nanos now,
+                             wire::Reported* reply) {
   member.indexed_until = indexed_until(member, report, now);
   for (Puts& some : located.for_others) add(member, std::move(some), now);
   for (Puts& some : located.dates_for_others) queue_for_holders(some, Topic::kDates);
@@ -55,14 +55,14 @@ std::vector<wire::NamedPuts> NamedPutRelay::exchange(Member& member, const wire:
     queue({member.node.epoch, Topic::kListed},
           std::make_shared<const wire::NamedPuts>(std::move(some)));
   }
-  std::vector<wire::NamedPuts> unsent;
   for (const Topic topic : {Topic::kUnlisted, Topic::kListed, Topic::kDates})
-    take({member.node.epoch, topic}, &unsent);
-  std::ranges::move(located.dates_for_reporter, std::back_inserter(unsent));
-  for (wire::NamedPuts& named : unsent) {
+    take({member.node.epoch, topic}, &reply->named_puts);
+  std::ranges::move(located.dates_for_reporter, std::back_inserter(reply->named_puts));
+  for (wire::NamedPuts& named : reply->named_puts) {
     for (wire::NamedPut& put : named.puts) put.at = wire::shifted(put.at, -now);
   }
-  return unsent;
+  reply->wants_dates = now >= next_listing_at_ && std::exchange(member.lacks_dates, false);
+  if (reply->wants_dates) next_listing_at_ = now + timing.member.heartbeat;
 }
 
 void NamedPutRelay::add(const Member& source, Puts located, Nanos now) {
@@ -77,19 +77,22 @@ void NamedPutRelay::add(const Member& source, Puts located, Nanos now) {
 
 void NamedPutRelay::queue_for_holders(Puts& located, Topic topic) {
   for (auto& [number, puts] : located.by_other_holder) {
-    if (const Member* const member = members_.find(number)) {
-      queue({member->node.epoch, topic}, std::make_shared<const wire::NamedPuts>(
-                                             wire::NamedPuts{located.all.digest, std::move(puts)}));
-    }
+    Member* const member = members_.find(number);
+    if (member == nullptr) continue;
+    const bool fits =
+        queue({member->node.epoch, topic}, std::make_shared<const wire::NamedPuts>(wire::NamedPuts{
+                                               located.all.digest, std::move(puts)}));
+    member->lacks_dates |= !fits && topic == Topic::kDates;
   }
 }
 
-void NamedPutRelay::queue(QueueId id, const Batch& batch) {
+bool NamedPutRelay::queue(QueueId id, const Batch& batch) {
   Queue& own = queues_[id];
   const size_t most = id.topic == Topic::kUnlisted ? kUnlistedPutsMax : kListedPutsMax;
-  if (own.num_puts + batch->puts.size() > most) return;
+  if (own.num_puts + batch->puts.size() > most) return false;
   own.batches.push_back(batch);
   own.num_puts += batch->puts.size();
+  return true;
 }
 
 void NamedPutRelay::take(QueueId id, std::vector<wire::NamedPuts>* unsent) {

@@ -10,8 +10,8 @@
 //      reports the name that this value was replaced.
 //
 // If a put is reported after a later one, its node hears of the later one, and the other nodes hear
-// that its value was replaced (name_history.h). The history's dates go only to connected nodes, since a
-// node that rejoins gets those that the history still has.
+// that its value was replaced (name_history.h). Dates go only to connected nodes. A node that rejoins,
+// or whose queue of dates overflows, lists its own dates instead, and the other holders answer.
 //
 // The queues are bounded. A put that does not fit is forgotten, and never costs another block.
 // Callers hold Members::lock(), except for locate(), and pass `now`.
@@ -39,9 +39,9 @@ class NamedPutRelay {
   // `answered_at` is when the master handled the node's previous message.
   // REQUIRES: the index has the report's changes.
   Located locate(const wire::Report& report, Nanos answered_at, bool leads, Nanos now);
-  // Queues the puts of `member` for others, and returns the others' puts for `member`.
-  std::vector<wire::NamedPuts> exchange(Member& member, const wire::Report& report, Located located,
-                                        Nanos now);
+  // Queues the puts of `member` for others, and adds the others' puts to its reply.
+  void exchange(Member& member, const wire::Report& report, Located located, Nanos now,
+                wire::Reported* reply);
   void begin_term() { history_.begin_term(); }
   // Call this before the registry admits the node, so that it gets its predecessor's queue.
   void on_join(const wire::Join& join);
@@ -67,13 +67,15 @@ class NamedPutRelay {
   std::vector<Puts> with_holders(std::vector<wire::NamedPuts> news, NodeNumber reporter) const;
   void add(const Member& source, Puts located, Nanos now);
   void queue_for_holders(Puts& located, Topic topic);
-  void queue(QueueId id, const Batch& batch);
+  bool queue(QueueId id, const Batch& batch);  // Returns false if the batch does not fit.
   void take(QueueId id, std::vector<wire::NamedPuts>* unsent);
 
   const Index& index_;
   Members& members_;
   MemberRegistry& registry_;
   std::map<QueueId, Queue> queues_;
+  // Nodes list their dates in turn. Many lists at once could make the queues overflow again and again.
+  Nanos next_listing_at_ = kLongAgo;
   NameHistory history_;
 };
 

@@ -111,6 +111,7 @@ std::string Reporter::on_joined(const wire::Joined& joined, Nanos now) {
                       {"advertised", advertised_.address}});
   connection_.number = joined.node;
   connection_.answered_at = now;
+  connection_.listing_of_dates = {now};
   logged_.clear();
   for (const std::string& path : joined.paths) {
     std::string error;
@@ -171,7 +172,7 @@ std::optional<wire::Report> Reporter::next_report(Nanos now) {
   report.named_puts = std::exchange(connection_.named_answers, {});
   if (connection_.unsent.empty() && !connection_.resyncs) {
     drop_outdated_puts(now);
-    for (const auto* const puts : {&connection_.named_puts, &connection_.named_copies}) {
+    for (const auto* const puts : {&connection_.named_puts, &connection_.dates}) {
       std::ranges::move(named_puts_of(*puts, connection_.answered_at),
                         std::back_inserter(report.named_puts));
     }
@@ -204,7 +205,7 @@ void Reporter::begin_round(Nanos now) {
   if (!sent.resyncs && !agent_.orders.follows_other(index_))
     sent.named_puts = node_.blocks().table.named_puts().take();
   if (!sent.resyncs)
-    sent.named_copies = node_.blocks().table.named_puts().copies_after(&sent.copies_taken_until);
+    sent.dates = node_.blocks().table.named_puts().next_dates(&sent.listing_of_dates);
   const wire::CopyDelta& delta = sent.delta;
   std::vector<uint64_t> applied = take_durable_removals();
   // After a restart, keep sending the `restoring` flag until the node has reported all of its old
@@ -221,7 +222,7 @@ void Reporter::begin_round(Nanos now) {
     count(now);
   const bool urgent = sent.version >= 2 && usage_is_urgent();
   const bool has_names =
-      !sent.named_puts.empty() || !sent.named_copies.empty() || !sent.named_answers.empty();
+      !sent.named_puts.empty() || !sent.dates.empty() || !sent.named_answers.empty();
   const bool due = urgent || !applied.empty() || has_names || is_report_due(now);
   const auto namespaces = node_.blocks().namespaces.all_if_changed(&sent.namespaces_reported);
   std::vector<wire::Prompt> prompts = take_prompts();
@@ -271,7 +272,7 @@ bool Reporter::is_report_due(Nanos now) const {
 
 // A put may have waited long for a master. If its value has been removed since, it replaces no other.
 // An upsert has removed the other values itself, so it matters only while its own value is here. So
-// does a copy.
+// does a date.
 void Reporter::drop_outdated_puts(Nanos now) {
   BlockTable& table = node_.blocks().table;
   std::erase_if(connection_.named_puts, [&](const NamedPutLog::Put& own) {
@@ -280,8 +281,8 @@ void Reporter::drop_outdated_puts(Nanos now) {
     return table.removed_since(put.key, *space, put.at) ||
            (put.kind == wire::NamedPut::Kind::kUpsert && !table.has_value(put, *space));
   });
-  std::erase_if(connection_.named_copies, [&](const NamedPutLog::Put& copy) {
-    return !table.has_value(copy.put, *copy.space);
+  std::erase_if(connection_.dates, [&](const NamedPutLog::Put& date) {
+    return !table.has_value(date.put, *date.space);
   });
 }
 
@@ -436,6 +437,7 @@ bool Reporter::on_reply(wire::Reported reply, Nanos now) {
     for (wire::NamedPut& answer : answers.puts) answer.at = wire::shifted(answer.at, -now);
     if (!answers.puts.empty()) sent.named_answers.push_back(std::move(answers));
   }
+  if (reply.wants_dates) sent.listing_of_dates = {now};
   if (reply.member_records != 0) node_.replication().member_records.store(reply.member_records);
   bool has_work = agent_.restoration.on_registered(reply, now);
   const bool caught_up = sent.version >= 4 ? reply.recorded : reply.knows_versions;

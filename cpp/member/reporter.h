@@ -61,9 +61,9 @@ class Reporter {
     wire::CopyDelta delta;
     // These puts are sent with `delta`, and kept until the master has answered.
     std::vector<NamedPutLog::Put> named_puts;
-    // The copies go to every master, and again on each connection, since it may have forgotten them.
-    std::vector<NamedPutLog::Put> named_copies;
-    Nanos copies_taken_until = kLongAgo;
+    // The dates go to every master, and again on each connection, since it may have forgotten them.
+    std::vector<NamedPutLog::Put> dates;
+    NamedPutLog::Listing listing_of_dates;
     // The next report answers this master's news of replaced values.
     std::vector<wire::NamedPuts> named_answers;
     // These are the times of the latest report, of the latest report that got a reply, and of the

@@ -1,7 +1,7 @@
 // Unlike a token key, a name can be put with different values. NamedPutLog queues a node's puts under
 // names for a master, which has older values dropped on other nodes (master/named_put_relay.h). The
 // log also remembers when the latest puts came, so that the news of an earlier put spares them.
-// It lists the copies of names too, of which every master must hear (master/name_history.h).
+// It lists the dates of the latest puts and copies too, for every master (master/name_history.h).
 // Threads: any.
 #pragma once
 
@@ -64,25 +64,31 @@ class NamedPutLog {
     if (unsent_.size() > kPutsMax) unsent_.pop_front();
   }
 
-  void add_copy(const Put& copy, Nanos now) {
+  void add_date(const Put& date, Nanos now) {
     const std::lock_guard lock(mutex_);
-    copies_.emplace_back(copies_.empty() ? now : std::max(now, copies_.back().first + 1), copy);
-    if (copies_.size() > kPutsMax) copies_.pop_front();
+    dates_.emplace_back(dates_.empty() ? now : std::max(now, dates_.back().first + 1), date);
+    if (dates_.size() > kPutsMax) dates_.pop_front();
   }
-  // Returns the first copies that have arrived after `*time`, and moves that time past them.
-  std::vector<Put> copies_after(Nanos* time) {
+  // A listing has the dates of all copies, and of the puts that came before it began. A master hears
+  // of a later put through take().
+  struct Listing {
+    Nanos began = kLongAgo, taken_until = kLongAgo;
+  };
+  std::vector<Put> next_dates(Listing* listing) {
     const std::lock_guard lock(mutex_);
     std::vector<Put> some;
-    auto next = std::ranges::upper_bound(copies_, *time, {}, &Copy::first);
-    for (; next != copies_.end() && std::ssize(some) < kPutsInReport; ++next) {
-      *time = next->first;
-      some.push_back(next->second);
+    auto next = std::ranges::upper_bound(dates_, listing->taken_until, {}, &Date::first);
+    for (; next != dates_.end() && std::ssize(some) < kPutsInReport; ++next) {
+      const auto& [arrived_at, date] = *next;
+      listing->taken_until = arrived_at;
+      if (date.put.kind == wire::NamedPut::Kind::kCopied || date.put.at <= listing->began)
+        some.push_back(date);
     }
     return some;
   }
 
  private:
-  using Copy = std::pair<Nanos, Put>;  // The times of arrival are unique.
+  using Date = std::pair<Nanos, Put>;  // The times of arrival are unique.
   static Arrival before(Nanos time) { return {0, time, {kLongAgo, time}}; }
   static constexpr size_t kPutsMax = kBatchBlocksMax;
   static constexpr ptrdiff_t kPutsInReport = 4096;
@@ -95,7 +101,7 @@ class NamedPutLog {
   PerStripe<Recent> recent_;
   std::mutex mutex_;  // Guards the fields below, and comes after a stripe's lock.
   std::deque<Put> unsent_;
-  std::deque<Copy> copies_;
+  std::deque<Date> dates_;
 };
 
 }  // namespace kvstore

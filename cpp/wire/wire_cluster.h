@@ -475,13 +475,15 @@ struct Reported {
   uint64_t blocks_to_repair = 0;
   // An operator has asked to end the timed pins in the namespaces with these digests.
   std::vector<std::string> ends_timed_pins{};
+  // The master has had no room for some dates of this node's names, so the node must list its own.
+  bool wants_dates = false;
   void fields6(auto& c) {
     for (Order& order : copies.orders) c(order.pins);
     for (EvictionHint& hint : evictions.hints)
       c(hint.occasion, EvictionHint::kOccasions)(hint.age_us);
     for (Missed& each : missed) each.fields6(c);
     c.list(named_puts, kNamedPutsMax, 8);
-    c(blocks_to_repair).list(ends_timed_pins, kNamespacesMax, 4, 32);
+    c(blocks_to_repair).list(ends_timed_pins, kNamespacesMax, 4, 32)(wants_dates);
     matches.complaints.fields6(c);
   }
 };

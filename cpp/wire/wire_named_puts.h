@@ -34,9 +34,11 @@ struct NamedPut {
     // This only dates a value's put. A node drops a copy whose value is certainly earlier, and
     // answers with the date of its own value if that is later.
     kDated,
+    // A client has put this value at the node before it connected. `at` is the time of that put.
+    kHeld,
   };
   Kind kind = Kind::kPut;
-  void fields(auto& c) { c(key)(content_id)(at)(kind, uint8_t{8}); }
+  void fields(auto& c) { c(key)(content_id)(at)(kind, uint8_t{9}); }
   bool is_put() const { return kind == Kind::kPut; }
 };
 

@@ -243,11 +243,26 @@ def test_an_upsert_keeps_its_pin_on_a_node_without_a_master(cluster, monkeypatch
     assert at_node.get("name") == b"second"
 
 
+def linked_node(cluster, host):
+    """Returns a node that reaches the masters through relays, and those relays."""
+    links = [cluster.enter_context(Relay(master.address)) for master in cluster.masters]
+    return cluster.node(host, master=",".join(link.address for link in links)), links
+
+
+def disconnect(links):
+    for link in links:
+        link.refuse()
+        link.cut()
+
+
+def reconnect(links):
+    for link in links:
+        link.refuse(False)
+
+
 def cut_off_node(cluster, host):
-    link = cluster.enter_context(Relay(cluster.address))
-    node = cluster.node(host, master=link.address)
-    link.refuse()
-    link.cut()
+    node, links = linked_node(cluster, host)
+    disconnect(links)
     return node
 
 
@@ -400,20 +415,12 @@ def test_a_former_leader_does_not_have_a_drained_value_dropped(cluster, leaderle
     assert generation_at(store_at(cluster, other), CHANGED) == 1
 
 
-@pytest.mark.parametrize(
-    ("cluster", "fault"),
-    [("state", "restart"), ("state", "eviction"), ("etcd", "outage"), ("etcd", "failover")],
-    indirect=["cluster"],
-)
-def test_a_copy_that_is_reported_late_gives_way_to_a_later_put(cluster, fault):
+def copy_unreported(cluster, target, to_masters):
+    """Lets `target` copy generation 1 as it loses its masters. Returns a store at the source."""
     listen = f"127.0.0.1:{free_port()}"
     to_source = cluster.enter_context(Relay(listen))
-    to_masters = [cluster.enter_context(Relay(master.address)) for master in cluster.masters]
     source = cluster.node("source", listen=[listen], advertise=to_source.address)
-    target = cluster.node("target", master=",".join(link.address for link in to_masters))
-    at_source, at_target, at_other = (
-        store_at(cluster, node) for node in (source, target, cluster.node("other"))
-    )
+    at_source, at_target = store_at(cluster, source), store_at(cluster, target)
     until(lambda: any(map(leads, cluster.masters)))
     operator = cluster.store(block_bytes=None, token=SECRET)
     put(at_source, CHANGED, 1)
@@ -427,12 +434,28 @@ def test_a_copy_that_is_reported_late_gives_way_to_a_later_put(cluster, fault):
     for link in to_masters:
         link.thaw()
     to_source.wait(lambda link: link.connections > connections)
-    for link in to_masters:
-        link.refuse()
-        link.cut()
+    disconnect(to_masters)
     to_source.thaw()
     until(lambda: generation_at(at_target, CHANGED) == 1)
+    return at_source
 
+
+def replace_at(at_other, at_source):
+    time.sleep(1)  # Puts count as concurrent if a delay could hide their order.
+    put(at_other, CHANGED, 2)
+    until(lambda: generation_at(at_source, CHANGED) is None)
+    time.sleep(0.5)  # A master hears of the put, and of the drop.
+
+
+@pytest.mark.parametrize(
+    ("cluster", "fault"),
+    [("state", "restart"), ("state", "eviction"), ("etcd", "outage"), ("etcd", "failover")],
+    indirect=["cluster"],
+)
+def test_a_copy_that_is_reported_late_gives_way_to_a_later_put(cluster, fault):
+    target, to_masters = linked_node(cluster, "target")
+    at_target, at_other = (store_at(cluster, node) for node in (target, cluster.node("other")))
+    at_source = copy_unreported(cluster, target, to_masters)
     if fault == "eviction":
         for number in range(200):
             assert at_source.put([f"filler {number}"], [bytes(MIB // 4)]).ok
@@ -440,16 +463,69 @@ def test_a_copy_that_is_reported_late_gives_way_to_a_later_put(cluster, fault):
     if fault == "outage":
         cluster.etcd.kill()
         until(lambda: not any(map(leads, cluster.masters)))
-    time.sleep(1)  # Puts count as concurrent if a delay could hide their order.
-    put(at_other, CHANGED, 2)
-    until(lambda: generation_at(at_source, CHANGED) is None)
-    time.sleep(0.5)  # A master hears of the put, and of the drop.
+    replace_at(at_other, at_source)
     if fault == "restart":
         cluster.restart_masters()
     if fault == "failover":
         max(cluster.masters, key=leads).kill()
-    for link in to_masters:
-        link.refuse(False)
+    reconnect(to_masters)
+    until(lambda: generation_at(at_target, CHANGED) is None)
+    assert generation_at(at_other, CHANGED) == 2
+
+
+def put_fillers(cluster, node, count):
+    names = [f"filler {number}" for number in range(count)]
+    store = store_at(cluster, node)
+    for first in range(0, count, 4096):
+        some = names[first : first + 4096]
+        assert store.put(some, [b"filler"] * len(some), chain=False).ok
+    return names
+
+
+def rejoin(cluster, node, links):
+    joins = node.log().count("joined")
+    reconnect(links)
+    until(lambda: node.log().count("joined") > joins)
+    cluster.wait_for(node)
+
+
+def test_a_late_copy_goes_although_the_master_has_forgotten_its_date(cluster):
+    (target, of_target), (other, of_other) = (linked_node(cluster, host) for host in "ab")
+    at_target, at_other = store_at(cluster, target), store_at(cluster, other)
+    replace_at(at_other, copy_unreported(cluster, target, of_target))
+    disconnect(of_other)
+    cluster.restart_masters()
+    rejoin(cluster, target, of_target)
+    names, copier = put_fillers(cluster, cluster.node("c"), 70_000), cluster.node("d")
+    operator = cluster.store(block_bytes=None, token=SECRET)
+    for first in range(0, len(names), 10_000):
+        some = names[first : first + 10_000]
+        until(lambda some=some: operator.replicate(some, node=copier.address) == len(some))
+    assert generation_at(at_target, CHANGED) == 1
+    reconnect(of_other)
+    until(lambda: generation_at(at_target, CHANGED) is None)
+    assert generation_at(at_other, CHANGED) == 2
+
+
+def test_a_late_copy_goes_although_its_node_has_had_no_room_for_the_later_date(cluster, set_timing):
+    set_timing(report=120)  # The stalled node must not connect again.
+    (target, of_target), (other, of_other) = (linked_node(cluster, host) for host in "ab")
+    crowd = [linked_node(cluster, host) for host in "cd"]
+    for node in (target, *(node for node, _ in crowd)):
+        put_fillers(cluster, node, 32_768)
+    at_target, at_other = store_at(cluster, target), store_at(cluster, other)
+    replace_at(at_other, copy_unreported(cluster, target, of_target))
+    for _, links in (*crowd, (other, of_other)):
+        disconnect(links)
+    cluster.restart_masters()
+    rejoin(cluster, target, of_target)
+    time.sleep(2)  # The target lists its blocks and dates.
+    of_target[0].freeze()
+    for node, links in (*crowd, (other, of_other)):
+        rejoin(cluster, node, links)
+        time.sleep(1.5)  # The first two lists of dates fill the target's queue exactly.
+    assert generation_at(at_target, CHANGED) == 1
+    of_target[0].thaw()
     until(lambda: generation_at(at_target, CHANGED) is None)
     assert generation_at(at_other, CHANGED) == 2
 

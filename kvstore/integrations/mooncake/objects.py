@@ -233,7 +233,9 @@ class Objects:
         return found
 
     def _writer(self, config: ReplicateConfig) -> kvstore.Store:
-        """Returns the client for such puts and their pins, which no master may have heard of."""
+        """Returns the client that puts and pins with `config`. It knows which nodes have taken its
+        puts, so its pins find the blocks even if no master has heard of them.
+        """
         replicas, local = min(config.replica_num, REPLICAS_MAX), config.prefer_alloc_in_same_node
         with self._lock:
             if (replicas, local) not in self._writers:
