@@ -166,7 +166,6 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
     refuse("this master speaks wire 1, which cannot copy blocks between nodes; upgrade it");
   map_.require_known(map_.wait_of(limits), "nothing was replicated");
   const unsigned wanted = master.options().replicas;
-  const wire::Replicate message{{keys.begin(), keys.end()}, node, static_cast<uint8_t>(wanted)};
   // Always allow enough time to send the request to the master. Replication then starts even if the
   // caller's timeout is zero.
   const Nanos asked_by =
@@ -175,20 +174,42 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   const auto asking = [&] {
     return Deadline{std::max(asked_by, map_.match_wait().deadline), limits.cancelled};
   };
-  wire::Replicating answer;
-  if (master.ask(message, &answer, asking(), true) != Io::kDone)
-    throw_unavailable("nothing was replicated: the master does not answer");
-  if (!answer.refusal.empty()) refuse("node=\"" + shown(node) + "\" " + shown(answer.refusal));
+  const auto order = [&](std::vector<BlockKey> some) {
+    const wire::Replicate message{std::move(some), node, static_cast<uint8_t>(wanted)};
+    wire::Replicating answer;
+    if (master.ask(message, &answer, asking(), true) != Io::kDone)
+      throw_unavailable("nothing was replicated: the master does not answer");
+    if (!answer.refusal.empty()) refuse("node=\"" + shown(node) + "\" " + shown(answer.refusal));
+    return answer.ordered > 0;
+  };
   const auto is_named = [&](const MemberPtr& member) { return member->node.address == node; };
-  while (true) {
-    size_t there = 0, coming = 0;
-    for (const Run& run : map_.locate(keys, false, asking())) {
-      const bool done = node.empty() ? run.holders.size() >= std::min<size_t>(wanted, map_.size())
-                                     : std::ranges::any_of(run.holders, is_named);
-      (done ? there : coming) += run.holders.empty() ? 0 : run.blocks;
+  // While the index lists a former holder of a key, the master may skip that key or choose a source
+  // that lacks it. Such a key is ordered again when the index has caught up.
+  std::vector<bool> is_misindexed(keys.size());
+  bool has_orders = false, doubts_index = true;
+  for (bool is_first = true;; is_first = false) {
+    const std::vector<Run> runs = map_.locate(keys, false, asking());
+    const auto former = former_holders(map_, keys, doubts_index ? runs : std::vector<Run>());
+    std::vector<BlockKey> due;
+    size_t at = 0, there = 0, coming = 0;
+    for (const Run& run : runs) {
+      for (const size_t end = at + run.blocks; at < end; ++at) {
+        const size_t held = run.holders.size() - former[at].size();
+        const bool done = node.empty() ? held >= std::min<size_t>(wanted, map_.size())
+                                       : std::ranges::any_of(run.holders, is_named) &&
+                                             std::ranges::none_of(former[at], is_named);
+        (done ? there : coming) += held > 0 ? 1 : 0;
+        if (is_misindexed[at] && former[at].empty()) due.push_back(keys[at]);
+        is_misindexed[at] = !former[at].empty();
+      }
     }
-    if (coming == 0 || answer.ordered == 0 || !limits.waits || early_end(limits) != Status::kOk)
-      return there;
+    if (is_first) due.assign(keys.begin(), keys.end());
+    if (is_first || !due.empty()) has_orders |= order(std::move(due));
+    doubts_index = std::ranges::count(is_misindexed, true) > 0;
+    const bool awaits_copies = has_orders && limits.waits && early_end(limits) == Status::kOk;
+    const bool awaits_index =
+        doubts_index && early_end({asked_by, limits.cancelled}) == Status::kOk;
+    if (coming == 0 || !(awaits_copies || awaits_index)) return there;
     std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster.cluster_retry));
   }
 }

@@ -45,4 +45,9 @@ class HolderSearch {
   std::set<uint32_t> likely_holders_;
 };
 
+// The index lists a node for a moment after it has dropped a block, for example in a clear. This asks
+// the holders in `runs`, and returns for each key those that deny having it. A silent node denies none.
+std::vector<ClusterMap::Members> former_holders(ClusterMap& map, KeySpan keys,
+                                                const std::vector<ClusterMap::Run>& runs);
+
 }  // namespace kvstore

@@ -530,6 +530,28 @@ def test_a_late_copy_goes_although_its_node_has_had_no_room_for_the_later_date(c
     assert generation_at(at_other, CHANGED) == 2
 
 
+@pytest.mark.parametrize("was_at", ["destination", "third"])
+@pytest.mark.parametrize("timeout", [0, 20])
+def test_replicate_copies_a_name_that_the_index_still_lists_at_a_cleared_node(
+    cluster, was_at, timeout
+):
+    nodes, links = {}, {}
+    for host in ("third", "destination", "source"):
+        nodes[host], (links[host],) = linked_node(cluster, host)
+    operator = cluster.store(block_bytes=None, token=SECRET, match_timeout_s=20)
+    assert operator.put(["name"], [b"old"], node=nodes[was_at].address).visible
+    links[was_at].freeze()
+    operator.clear()
+    assert operator.put(["name"], [b"new"], node=nodes["source"].address).visible
+    with ThreadPoolExecutor(1) as thread:
+        destination = nodes["destination"].address
+        copied = thread.submit(operator.replicate, ["name"], node=destination, timeout=timeout)
+        time.sleep(0.5)
+        links[was_at].thaw()
+        assert copied.result() == 1 or timeout == 0
+    assert store_at(cluster, nodes["destination"]).wait(["name"], 20 - timeout)
+
+
 @pytest.mark.parametrize("first_node", [0, 1])
 def test_a_put_that_replaces_a_value_does_not_say_that_it_exists(cluster, first_node):
     """The chain's first name is missing, so the put sends the second one without asking for it."""
