@@ -147,7 +147,7 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   const bool cancelled = pull.copy_epoch != node_.blocks().table.copy_epoch();
   pull.needs_retry |= status == Status::kMiss && (cancelled || !of_drain);
   // The request's own delay makes a put look older, perhaps older than the removal before it.
-  pull.asks_again |= status == Status::kMiss && of_drain && block.put_again > 0;
+  pull.asks_again |= status == Status::kMiss && block.put_again > 0;
   // A drain must find another node for a pin that has no room here, or fail.
   pull.needs_retry |= status == Status::kOutOfSpace && of_drain && block.kept;
   if (status != Status::kOk) return;

@@ -411,7 +411,8 @@ def test_routers_replicate_by_grpc(pool):
         until(lambda: len(master.ListNamespaces(pb.ListNamespacesRequest()).namespaces) == 1)
 
 
-def test_a_drain_asks_again_if_a_delay_makes_a_put_look_older_than_its_removal(pool):
+@pytest.mark.parametrize("drains", [False, True])
+def test_a_copy_is_asked_for_again_if_a_delay_makes_a_put_look_older_than_its_removal(pool, drains):
     address = f"127.0.0.1:{free_port()}"
     gate = pool.enter_context(Gate(address))
     source, destination = pool.node("a", listen=[address], advertise=gate.address), pool.node("b")
@@ -423,13 +424,20 @@ def test_a_drain_asks_again_if_a_delay_makes_a_put_look_older_than_its_removal(p
     time.sleep(0.2)  # A request that the proxy does not delay takes less than this.
     put(stores[0], 1)
     between_s = time.monotonic() - began
+
+    def copy():
+        if drains:
+            return run_process("drain", address).returncode == 0
+        store = pool.store()
+        return store.replicate(keys_of(store, 1), node=destination.address) == CHAIN_BLOCKS
+
     gate.is_open.clear()
     with ThreadPoolExecutor(1) as thread:
-        drain = thread.submit(run_process, "drain", address)
+        copied = thread.submit(copy)
         until(lambda: gate.arrivals[PULL] > 0)
         time.sleep(between_s)
         gate.is_open.set()
-        assert drain.result().returncode == 0, source.log()
+        assert copied.result(), source.log()
     assert read(stores[1], 1) == CHAIN_BLOCKS
 
 
