@@ -33,6 +33,7 @@ constexpr std::array kWaits{
     WAIT(server, hello), WAIT(server, stalled_peer), WAIT(server, deadline_check),
     WAIT(server, accept_pause), WAIT(server, revocations_wait), WAIT(server, token_grace),
     WAIT(server, put_report), WAIT(server, put_report_far), WAIT(server, pin_report),
+    WAIT(server, removal_report),
     WAIT(server, ssd_promote),
     WAIT(member, master_lookup), WAIT(member, master_lookup_again), WAIT(member, join),
     WAIT(member, join_again), WAIT(member, report_pause), WAIT(member, orders_poll),

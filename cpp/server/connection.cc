@@ -195,6 +195,12 @@ bool Connection::answer(Reply reply, Nanos now) {
   return advance(now);
 }
 
+bool Connection::park(Again again, Nanos now) {
+  slow_ = false;
+  again_ = std::move(again);
+  return tick(now);
+}
+
 void Connection::stop_after_reply(Nanos now) {
   stopping_ = true;
   if (again_ == nullptr) return;

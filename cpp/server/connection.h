@@ -59,8 +59,8 @@ struct ServerParts {
   std::function<void(const std::string& level, const std::string& event,
                      std::vector<std::pair<std::string, std::string>> fields)>
       log_event;
-  // Runs `work` on a worker thread, and delivers its reply through Connection::answer().
-  std::function<void(uint64_t connection, std::function<std::optional<Reply>()> work)> run_slowly;
+  // Runs `work` on a worker thread, and delivers its result through answer() or park().
+  std::function<void(uint64_t connection, Again work)> run_slowly;
   // This callback watches a client's process, and ends the session when that process dies.
   std::function<void(const std::shared_ptr<Peer>&)> watch;
   // This callback makes all event loops close their obsolete connections. A connection is obsolete
@@ -86,9 +86,10 @@ class Connection {
   Connection& operator=(const Connection&) = delete;
 
   int fd() const { return socket_.fd(); }
-  // advance(), answer() and tick() never block. They return false if the connection must be closed.
+  // The next four methods never block. They return false if the connection must be closed.
   bool advance(Nanos now);
   bool answer(Reply reply, Nanos now);  // Sends the reply that a worker thread has produced.
+  bool park(Again again, Nanos now);    // Takes over a request that a worker thread left waiting.
   bool tick(Nanos now);                 // Checks the deadlines, and retries a waiting request.
 
   enum class Wants : uint8_t { kInput, kOutput, kNeither };
@@ -188,7 +189,7 @@ class Connection {
   wire::TraceId trace_{};
   std::optional<Sink> sink_;
   std::optional<SinkCursor> cursor_;
-  std::function<std::optional<Reply>()> again_;
+  Again again_;
   bool slow_ = false;
   // This pointer is valid while a worker thread is copying a put's data by RDMA. The destructor
   // uses it to postpone cleanup until that copy is done.

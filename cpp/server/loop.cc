@@ -109,6 +109,14 @@ void Loop::answer(uint64_t id, Reply reply) {
   });
 }
 
+void Loop::park(uint64_t id, Again again) {
+  post([this, id, again = std::move(again)]() mutable {
+    advance(id, [&](Connection& connection) {
+      return connection.park(std::move(again), monotonic_now());
+    });
+  });
+}
+
 void Loop::watch(std::shared_ptr<Peer> peer) {
   post([this, peer = std::move(peer)] {
     const uint64_t id = kFirstWatch + next_watch_++ % kFirstWatch;

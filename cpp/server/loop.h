@@ -28,6 +28,7 @@ class Loop {
   void listen(std::vector<Descriptor> listeners);  // REQUIRES: start() has not been called yet.
   void add(uint64_t id, Descriptor socket);
   void answer(uint64_t id, Reply reply);
+  void park(uint64_t id, Again again);
   // Watches a local client's process, and ends the client's session when the process dies.
   void watch(std::shared_ptr<Peer> peer);
   // Wakes the loop to retry waiting requests, such as a put that waits for free space.

@@ -35,10 +35,16 @@ struct Arrival {
   uint16_t version;  // `version` is the connection's wire version.
 };
 
+// Runs `work` once on a worker thread. Its outcome may hold a reply or an `again` callback.
 inline Outcome on_another_thread(std::function<Outcome()> work) {
   Outcome outcome;
   outcome.slow = true;
-  outcome.again = [work = std::move(work)] { return std::move(work().reply); };
+  outcome.again = [work = std::move(work), rest = Again()]() mutable -> std::optional<Reply> {
+    if (rest != nullptr) return rest();
+    Outcome worked = work();
+    rest = std::move(worked.again);
+    return std::move(worked.reply);
+  };
   return outcome;
 }
 

@@ -325,6 +325,24 @@ Outcome complain(const RequestContext& context, const wire::Complain& message) {
   return answer(std::move(nothing));
 }
 
+// Delays the reply to a removal until the masters know of it, so that the next lookup misses. The
+// wait ends at `latest`, because a slow master must not make a removal fail.
+template <class Message>
+Outcome reply_once_unindexed(const RequestContext& context, Message message, Nanos latest) {
+  ReportRounds& rounds = context.store->node().report_rounds();
+  if (rounds.state() != ReportRounds::State::kAnswers) return answer_with(message);
+  const Nanos until = std::min(latest, later(monotonic_now(), timing.server.removal_report));
+  Outcome outcome;
+  outcome.again = [context, message = std::move(message), round = rounds.next(),
+                   until]() -> std::optional<Reply> {
+    const ReportRounds& reports = context.store->node().report_rounds();
+    const bool waits = reports.state() == ReportRounds::State::kAnswers && !reports.done(round);
+    if (waits && monotonic_now() < until) return std::nullopt;
+    return reply_with(message);
+  };
+  return outcome;
+}
+
 Outcome apply(const RequestContext& context, const wire::Apply& message, const Arrival& arrival) {
   const KeyOperation last = arrival.version < 4   ? KeyOperation::kPrefetch
                             : arrival.version < 5 ? KeyOperation::kUnkeep
@@ -348,7 +366,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
       tenant != nullptr && tenant->pinned.has_quota() &&
       (operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
        operation == KeyOperation::kUnpin || operation == KeyOperation::kUnpinOwn);
-  auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version] {
+  auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version,
+               latest = later(arrival.now, message.wait_ns)] {
     Node& node = context.store->node();
     wire::Applied applied;
     // While a restarted node is restoring its old pins, an unpin request may be undone. Tell the
@@ -375,8 +394,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
     } catch (const NotJournaled&) {
       applied.lasts = false;
     }
-    // Tell the masters right away that the blocks are gone.
-    if (operation == KeyOperation::kRemove && applied.count > 0) node.report_rounds().wake();
+    if (operation == KeyOperation::kRemove && applied.count > 0)
+      return reply_once_unindexed(context, std::move(applied), latest);
     Reply reply = reply_with(applied);
     reply.none = message.quiet;
     return answer(std::move(reply));
@@ -438,8 +457,9 @@ Outcome clear(const RequestContext& context, const wire::Clear& message) {
   return on_another_thread([context, message] {
     try {
       LocalTransport& store = *context.store;
-      return answer_with(wire::Cleared{message.of_counter ? store.raise_upsert_counter(message.to)
-                                                          : store.clear(message.to)});
+      if (message.of_counter)
+        return answer_with(wire::Cleared{store.raise_upsert_counter(message.to)});
+      return reply_once_unindexed(context, wire::Cleared{store.clear(message.to)}, kNever);
     } catch (const NotJournaled&) {
       return answer_with(wire::Cleared{context.store->version(), false});
     }

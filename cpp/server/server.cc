@@ -178,8 +178,11 @@ void Server::run_slow_work() {
     slow_work_.pop_front();
     lock.unlock();
     try {
-      if (auto reply = next.work())
+      if (auto reply = next.work()) {
         loop_of(next.connection).answer(next.connection, std::move(*reply));
+      } else {
+        loop_of(next.connection).park(next.connection, std::move(next.work));
+      }
     } catch (const std::bad_alloc&) {
       log_event("error", "out of memory", {{"connection", std::to_string(next.connection)}});
       loop_of(next.connection)

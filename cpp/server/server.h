@@ -82,7 +82,7 @@ class Server {
  private:
   struct SlowWork {
     uint64_t connection;
-    std::function<std::optional<Reply>()> work;
+    Again work;
   };
 
   Server(OpenService open, const ServerOptions& options);

@@ -96,14 +96,16 @@ class SinkCursor {
   uint32_t checksum_ = 0;
 };
 
+using Again = std::function<std::optional<Reply>()>;
+
 struct Outcome {
   std::optional<Reply> reply;
   // If the request has a payload, `sink` says where to store it. The reply comes afterwards.
   std::optional<Sink> sink;
   // Set `again` if the reply is not ready yet. The connection then calls it repeatedly until it
   // returns a reply.
-  std::function<std::optional<Reply>()> again;
-  // Set `slow` if the `again` callback may block. The callback then runs once, on a worker thread.
+  Again again;
+  // Set `slow` if the first call of `again` may block. That call then runs on a worker thread.
   bool slow = false;
 };
 

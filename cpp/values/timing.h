@@ -96,7 +96,8 @@ struct ClusterTiming {
   Nanos no_room_pause = 5 * kMillisecond;
   // This long after a put that no master has heard of, the index has it or its node is suspect.
   Nanos unreported_put = 10'000 * kMillisecond;
-  // A pin waits this long for a node that is not known to hold any of its blocks.
+  // A pin waits this long for a node that is not known to hold any of its blocks. So does one round
+  // of `replicate` for a holder.
   Nanos own_put_search = 1'000 * kMillisecond;
   // A node is never marked as slow for a request that takes less than this, because CPU contention
   // alone can cause such a delay.
@@ -168,6 +169,8 @@ struct ServerTiming {
   // A put waits for the master to index the new blocks. If the master is far away, that wait is
   // extended by up to this much.
   Nanos put_report_far = 145 * kMillisecond;
+  // A removal or a clear waits up to this long for the master to drop the blocks from its index.
+  Nanos removal_report = 200 * kMillisecond;
   // Before pinning blocks, a node asks the master how much of its quota the tenant has used. If
   // there is no answer within this time, the node uses the last known value.
   Nanos pin_report = 100 * kMillisecond;
@@ -259,7 +262,7 @@ struct CopyTiming {
   // kNoMaster.
   Nanos drain_silence = 1'000 * kMillisecond;
   // If the leading master fails while a node is being drained, the node waits this long for a new
-  // leader.
+  // leader, or for the only master to restart.
   Nanos drain_election = 10'000 * kMillisecond;
 };
 

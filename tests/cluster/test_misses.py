@@ -53,6 +53,8 @@ def assert_missed(store, chain, cause, *, held=0, new=0):
     keys = keys_of(store, chain, CHAIN_BLOCKS + new)
     until(lambda: store.explain(keys).cause == cause and store.explain(keys).blocks == held)
     until(lambda: store.explain(keys).departed == CHAIN_BLOCKS - held)
+    # A master notes why a block is gone just before it changes its index.
+    until(lambda: not store.exists(keys)[held])
     assert CAUSES[cause] in str(store.explain(keys))
     before = store.demand()
     assert store.match_prefix(keys).blocks == held
