@@ -182,30 +182,32 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
     if (!answer.refusal.empty()) refuse("node=\"" + shown(node) + "\" " + shown(answer.refusal));
     return answer.ordered > 0;
   };
-  const auto is_named = [&](const MemberPtr& member) { return member->node.address == node; };
+  const auto is_done = [&](const ClusterMap::Members& holders) {
+    const auto is_named = [&](const MemberPtr& member) { return member->node.address == node; };
+    return node.empty() ? holders.size() >= std::min<size_t>(wanted, map_.size())
+                        : std::ranges::any_of(holders, is_named);
+  };
   // While the index lists a former holder of a key, the master may skip that key or choose a source
-  // that lacks it. Such a key is ordered again when the index has caught up.
-  std::vector<bool> is_misindexed(keys.size());
-  bool has_orders = false, doubts_index = true;
+  // that lacks it. So a key is ordered again once all its listed holders have confirmed it.
+  std::vector<bool> is_in_doubt(keys.size());
+  bool has_orders = false;
   for (bool is_first = true;; is_first = false) {
     const std::vector<Run> runs = map_.locate(keys, false, asking());
-    const auto former = former_holders(map_, keys, doubts_index ? runs : std::vector<Run>());
+    Deadline turn = asking();
+    turn.deadline = std::min(turn.deadline, monotonic_now() + timing.cluster.own_put_search);
+    const std::vector<Confirmation> answers = confirm_holders(map_, keys, runs, turn);
     std::vector<BlockKey> due;
-    size_t at = 0, there = 0, coming = 0;
-    for (const Run& run : runs) {
-      for (const size_t end = at + run.blocks; at < end; ++at) {
-        const size_t held = run.holders.size() - former[at].size();
-        const bool done = node.empty() ? held >= std::min<size_t>(wanted, map_.size())
-                                       : std::ranges::any_of(run.holders, is_named) &&
-                                             std::ranges::none_of(former[at], is_named);
-        (done ? there : coming) += held > 0 ? 1 : 0;
-        if (is_misindexed[at] && former[at].empty()) due.push_back(keys[at]);
-        is_misindexed[at] = !former[at].empty();
-      }
+    size_t there = 0, coming = 0;
+    for (size_t i = 0; i < keys.size(); ++i) {
+      const auto& [holders, has_denial, has_silence] = answers[i];
+      const bool done = !holders.empty() && is_done(holders);
+      const bool doubts = !done && (has_denial || has_silence);
+      if (done || has_silence || !holders.empty()) ++(done ? there : coming);
+      if (is_first || (is_in_doubt[i] && !doubts && !done)) due.push_back(keys[i]);
+      is_in_doubt[i] = doubts;
     }
-    if (is_first) due.assign(keys.begin(), keys.end());
     if (is_first || !due.empty()) has_orders |= order(std::move(due));
-    doubts_index = std::ranges::count(is_misindexed, true) > 0;
+    const bool doubts_index = std::ranges::count(is_in_doubt, true) > 0;
     const bool awaits_copies = has_orders && limits.waits && early_end(limits) == Status::kOk;
     const bool awaits_index =
         doubts_index && early_end({asked_by, limits.cancelled}) == Status::kOk;

@@ -45,9 +45,14 @@ class HolderSearch {
   std::set<uint32_t> likely_holders_;
 };
 
-// The index lists a node for a moment after it has dropped a block, for example in a clear. This asks
-// the holders in `runs`, and returns for each key those that deny having it. A silent node denies none.
-std::vector<ClusterMap::Members> former_holders(ClusterMap& map, KeySpan keys,
-                                                const std::vector<ClusterMap::Run>& runs);
+// The index may still list a node that has dropped a block, for example after an eviction or while
+// the node's reports stall. A Confirmation says what the listed nodes answer for one key.
+struct Confirmation {
+  ClusterMap::Members holders;  // These nodes have the block.
+  bool has_denial = false, has_silence = false;
+};
+std::vector<Confirmation> confirm_holders(ClusterMap& map, KeySpan keys,
+                                          const std::vector<ClusterMap::Run>& runs,
+                                          const Deadline& wait);
 
 }  // namespace kvstore

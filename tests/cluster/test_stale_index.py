@@ -1,5 +1,6 @@
-"""Tests puts while the master's index still lists blocks that a node has dropped."""
+"""Tests calls while the master's index may still list blocks that a node has dropped."""
 
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 
 import numpy as np
@@ -56,3 +57,66 @@ def test_a_put_counts_only_the_replicas_that_exist(tmp_path):
     with moved_blocks(tmp_path, 0, replicas=2) as (store, keys, _):
         result = store.put(keys, values(len(keys), 2))
         assert (result.count(Status.EXISTS), result.replicas) == (len(keys), 1)
+
+
+@pytest.mark.parametrize("has_ssd", [False, True], ids=["DRAM", "SSD"])
+@pytest.mark.parametrize("call", ["remove", "clear"])
+def test_a_lookup_right_after_a_removal_misses(tmp_path, set_timing, call, has_ssd):
+    set_timing(removal_report=20)
+    options = {"ssd": str(tmp_path / "ssd"), "ssd_capacity": "32MiB"} if has_ssd else {}
+    with (
+        Pool(tmp_path) as pool,
+        Relay(pool.master.address) as link,
+        NodeProcess(tmp_path, master=link.address, dram=16 * MIB, **options) as node,
+    ):
+        pool.await_answer(node.address)
+        store = pool.store(spec=SPEC)
+        keys = store.keys(range(16 * 4))
+        assert store.put(keys, values(len(keys), 1)).ok
+        until(lambda: store.exists(keys).all())
+        link.delay_s = 0.05
+        store.remove(keys) if call == "remove" else store.clear()
+        assert not store.exists(keys).any()
+        assert store.match_prefix(keys).blocks == 0
+
+
+@pytest.mark.parametrize("call", ["remove", "clear"])
+def test_a_removal_succeeds_although_its_report_stalls(tmp_path, set_timing, call):
+    # Only the client's timeout can end the wait of `remove` in time.
+    set_timing(report=120, removal_report=120 if call == "remove" else 0.2)
+    with (
+        Pool(tmp_path) as pool,
+        Relay(pool.master.address) as link,
+        NodeProcess(tmp_path, master=link.address, dram=16 * MIB) as node,
+    ):
+        pool.await_answer(node.address)
+        store = pool.store(node.address, SPEC, timeout_s=4)
+        assert store.put(["name"], values(1, 1)).ok
+        link.freeze()
+        store.remove(["name"]) if call == "remove" else store.clear()
+        assert not store.exists(["name"]).any()
+        link.thaw()
+
+
+def test_replicate_takes_no_silent_node_for_a_holder(tmp_path, set_timing):
+    set_timing(report=120)
+    with (
+        Pool(tmp_path, "--suspect-s", "60", "--strike-off-s", "120") as pool,
+        Relay(pool.master.address) as link,
+        NodeProcess(tmp_path, master=link.address, dram=16 * MIB) as destination,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        pool.await_answer(destination.address)
+        source, store = pool.node(""), pool.store(spec=SPEC, match_timeout_s=2)
+        assert store.put(["name"], values(1, 1), node=destination.address).ok
+        assert store.wait(["name"])
+        link.freeze()
+        store.clear()
+        assert store.put(["name"], values(1, 2), node=source.address).ok
+        with destination.paused():
+            assert store.replicate(["name"], node=destination.address, timeout=0) == 0
+            copied = thread.submit(store.replicate, ["name"], node=destination.address, timeout=60)
+            assert not wait([copied], 0.5).done
+        link.thaw()
+        assert copied.result() == 1
+        assert pool.store(destination.address, SPEC).exists(["name"]).all()
