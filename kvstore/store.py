@@ -640,6 +640,8 @@ class Store:
     def replicate(self, keys: KeysLike, *, node: str = "", timeout: float | None = None) -> int:
         """Copies blocks to other nodes, and returns how many blocks are replicated as requested.
 
+        A replica counts only if its node confirms it to this client within the timeout.
+
         node: the address of the node to copy to. By default, the store chooses enough nodes to
             satisfy its `replicas` option.
         timeout: how long to wait, in seconds. Unfinished copies continue in the background.

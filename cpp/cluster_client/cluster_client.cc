@@ -3,7 +3,6 @@
 
 #include <algorithm>
 #include <map>
-#include <thread>
 
 #include "transfer/group_match.h"
 #include "values/notices.h"
@@ -153,67 +152,6 @@ size_t ClusterClient::apply_to_groups(KeyOperation operation, const KeysByHolder
     count += most;
   }
   return count;
-}
-
-size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLimits& limits) {
-  NodeSession& master = map_.master();
-  const auto refuse = [](const std::string& message) {
-    throw std::system_error(std::make_error_code(std::errc::operation_not_supported), message);
-  };
-  if (!wire::tenant_in(master.options().token.get().current).empty())
-    refuse("replicate needs the cluster's token, not a tenant's");
-  if (master.wire_version() < 2)
-    refuse("this master speaks wire 1, which cannot copy blocks between nodes; upgrade it");
-  map_.require_known(map_.wait_of(limits), "nothing was replicated");
-  const unsigned wanted = master.options().replicas;
-  // Always allow enough time to send the request to the master. Replication then starts even if the
-  // caller's timeout is zero.
-  const Nanos asked_by =
-      std::max(limits.waits ? limits.deadline : 0, monotonic_now() + master.options().locate);
-  if (node.empty() && wanted > 1) writer_.touch_held(keys, {asked_by, limits.cancelled});
-  const auto asking = [&] {
-    return Deadline{std::max(asked_by, map_.match_wait().deadline), limits.cancelled};
-  };
-  const auto order = [&](std::vector<BlockKey> some) {
-    const wire::Replicate message{std::move(some), node, static_cast<uint8_t>(wanted)};
-    wire::Replicating answer;
-    if (master.ask(message, &answer, asking(), true) != Io::kDone)
-      throw_unavailable("nothing was replicated: the master does not answer");
-    if (!answer.refusal.empty()) refuse("node=\"" + shown(node) + "\" " + shown(answer.refusal));
-    return answer.ordered > 0;
-  };
-  const auto is_done = [&](const ClusterMap::Members& holders) {
-    const auto is_named = [&](const MemberPtr& member) { return member->node.address == node; };
-    return node.empty() ? holders.size() >= std::min<size_t>(wanted, map_.size())
-                        : std::ranges::any_of(holders, is_named);
-  };
-  // While the index lists a former holder of a key, the master may skip that key or choose a source
-  // that lacks it. So a key is ordered again once all its listed holders have confirmed it.
-  std::vector<bool> is_in_doubt(keys.size());
-  bool has_orders = false;
-  for (bool is_first = true;; is_first = false) {
-    const std::vector<Run> runs = map_.locate(keys, false, asking());
-    Deadline turn = asking();
-    turn.deadline = std::min(turn.deadline, monotonic_now() + timing.cluster.own_put_search);
-    const std::vector<Confirmation> answers = confirm_holders(map_, keys, runs, turn);
-    std::vector<BlockKey> due;
-    size_t there = 0, coming = 0;
-    for (size_t i = 0; i < keys.size(); ++i) {
-      const auto& [holders, has_denial, has_silence] = answers[i];
-      const bool done = !holders.empty() && is_done(holders);
-      const bool doubts = !done && (has_denial || has_silence);
-      if (done || has_silence || !holders.empty()) ++(done ? there : coming);
-      if (is_first || (is_in_doubt[i] && !doubts && !done)) due.push_back(keys[i]);
-      is_in_doubt[i] = doubts;
-    }
-    if (is_first || !due.empty()) has_orders |= order(std::move(due));
-    const bool doubts_index = std::ranges::count(is_in_doubt, true) > 0;
-    const bool awaits_copies = has_orders && limits.waits && early_end(limits) == Status::kOk;
-    const bool awaits_index =
-        doubts_index && early_end({asked_by, limits.cancelled}) == Status::kOk;
-    if (coming == 0 || !(awaits_copies || awaits_index)) return there;
-    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster.cluster_retry));
-  }
 }
 
 std::vector<Listed> ClusterClient::list() {

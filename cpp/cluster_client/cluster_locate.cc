@@ -175,6 +175,7 @@ std::vector<ClusterMap::Run> ClusterMap::runs_of(const wire::Located& located, s
       if (at == held.nodes.end() || member->fenced.load()) continue;
       if (client_of(*member, until) == nullptr) {
         if (is_late(*member)) next.late.push_back(member);
+        next.has_silent_holder |= !is_dead(*member);
         continue;
       }
       next.holders.push_back(member);

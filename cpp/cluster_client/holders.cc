@@ -100,42 +100,4 @@ KeysByHolders HolderSearch::ask(std::vector<Question> questions, KeySpan keys,
   return groups;
 }
 
-std::vector<Confirmation> confirm_holders(ClusterMap& map, KeySpan keys,
-                                          const std::vector<ClusterMap::Run>& runs,
-                                          const Deadline& wait) {
-  std::vector<Confirmation> answers(keys.size());
-  std::map<ClusterMap::MemberPtr, std::vector<size_t>> listed_at;
-  size_t at = 0;
-  for (const ClusterMap::Run& run : runs) {
-    for (const size_t end = at + run.blocks; at < end; ++at) {
-      for (const ClusterMap::MemberPtr& holder : run.holders) listed_at[holder].push_back(at);
-      answers[at].has_silence = !run.late.empty();
-    }
-  }
-  std::mutex mutex;
-  const auto ask_one = [&](size_t turn) {
-    const auto& [member, listed] = *std::next(listed_at.begin(), static_cast<ptrdiff_t>(turn));
-    std::vector<bool> held;
-    try {
-      if (const auto client = map.client_of(*member))
-        held = client->exists(pick(keys, listed), wait);
-    } catch (const std::system_error&) {  // The node counts as silent.
-      held.clear();
-    }
-    const std::lock_guard lock(mutex);
-    for (size_t i = 0; i < listed.size(); ++i) {
-      Confirmation& answer = answers[listed[i]];
-      if (held.empty()) {
-        answer.has_silence = true;
-      } else if (held[i]) {
-        answer.holders.push_back(member);
-      } else {
-        answer.has_denial = true;
-      }
-    }
-  };
-  if (!listed_at.empty()) ClusterMap::fan_out(listed_at.size(), ask_one);
-  return answers;
-}
-
 }  // namespace kvstore

@@ -45,14 +45,4 @@ class HolderSearch {
   std::set<uint32_t> likely_holders_;
 };
 
-// The index may still list a node that has dropped a block, for example after an eviction or while
-// the node's reports stall. A Confirmation says what the listed nodes answer for one key.
-struct Confirmation {
-  ClusterMap::Members holders;  // These nodes have the block.
-  bool has_denial = false, has_silence = false;
-};
-std::vector<Confirmation> confirm_holders(ClusterMap& map, KeySpan keys,
-                                          const std::vector<ClusterMap::Run>& runs,
-                                          const Deadline& wait);
-
 }  // namespace kvstore

@@ -30,8 +30,20 @@ void ReportRounds::exchange_usage(Nanos until) {
     std::this_thread::sleep_for(std::chrono::microseconds(200));
 }
 
+ReportRounds::RemovalWait ReportRounds::report_removal() {
+  const uint64_t round = next();
+  const std::lock_guard lock(mutex_);
+  if (is_acknowledged(oldest_removal_.round))
+    oldest_removal_ = {round, later(monotonic_now(), timing.server.removal_report)};
+  return {round, oldest_removal_.until};
+}
+
 bool ReportRounds::done(uint64_t round) const {
   const std::lock_guard lock(mutex_);
+  return is_acknowledged(round);
+}
+
+bool ReportRounds::is_acknowledged(uint64_t round) const {
   const auto has = [&](const Master& master) { return master.done >= round; };
   return std::ranges::any_of(masters_, has) &&
          std::ranges::all_of(masters_,

@@ -1,4 +1,4 @@
-// ReportRounds lets a put wait until the masters know of its blocks. A node reports its changes in
+// ReportRounds lets puts and removals wait for the masters. A node reports its changes in
 // numbered rounds, and each round covers all earlier changes:
 //   1. A put commits and calls next(), which returns round 7 and wakes the reporters.
 //   2. Each master's reporter calls begin(), sends the changes, and calls end() on the reply.
@@ -48,6 +48,14 @@ class ReportRounds {
   // two round trips, because the previous report may still be in flight.
   Nanos put_wait() const;
 
+  // Asks for a report after a removal, which then waits for done(round) or `until`. Removals share
+  // the deadline of an earlier, unacknowledged one, so a stalled master delays them only once.
+  struct RemovalWait {
+    uint64_t round = 0;
+    Nanos until = 0;
+  };
+  RemovalWait report_removal();
+
   uint64_t begin(size_t master);
   void note_round_trip(size_t master, Nanos took);
   // Records that a master has acknowledged report number `round`. Returns true if another thread
@@ -66,7 +74,9 @@ class ReportRounds {
     uint64_t begun = 0, done = 0;
     Nanos round_trip = 0;  // Holds the round-trip time of the last report to this master.
   };
-  void publish();  // REQUIRES: mutex_ is held.
+  // REQUIRES for both: mutex_ is held.
+  void publish();
+  bool is_acknowledged(uint64_t round) const;
 
   std::atomic<State> state_{State::kNoMaster};
   std::atomic<uint64_t> usage_requests_{0};
@@ -74,6 +84,7 @@ class ReportRounds {
   // mutex_ guards the members below.
   std::array<Master, kMastersMax> masters_;
   uint64_t wanted_ = 0;
+  RemovalWait oldest_removal_;
   std::condition_variable asked_;
 };
 

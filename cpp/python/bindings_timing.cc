@@ -21,7 +21,7 @@ constexpr std::array kWaits{
     WAIT(cluster, cluster_retry), WAIT(cluster, master_turn), WAIT(cluster, next_master),
     WAIT(cluster, master_stay), WAIT(cluster, master_doubt), WAIT(cluster, location_ttl),
     WAIT(cluster, chain_ttl), WAIT(cluster, chain_stamp), WAIT(cluster, load_ttl_min),
-    WAIT(cluster, unreported_put), WAIT(cluster, own_put_search),
+    WAIT(cluster, unreported_put), WAIT(cluster, own_put_search), WAIT(cluster, replicate_stall),
     WAIT(cluster, load_ttl_max), WAIT(cluster, no_room_pause), WAIT(cluster, slow_call),
     WAIT(cluster, avoid_min), WAIT(cluster, avoid_max),
     WAIT(network, stall_min), WAIT(network, stall_max), WAIT(network, control_stall),

@@ -331,10 +331,10 @@ template <class Message>
 Outcome reply_once_unindexed(const RequestContext& context, Message message, Nanos latest) {
   ReportRounds& rounds = context.store->node().report_rounds();
   if (rounds.state() != ReportRounds::State::kAnswers) return answer_with(message);
-  const Nanos until = std::min(latest, later(monotonic_now(), timing.server.removal_report));
+  const ReportRounds::RemovalWait wait = rounds.report_removal();
   Outcome outcome;
-  outcome.again = [context, message = std::move(message), round = rounds.next(),
-                   until]() -> std::optional<Reply> {
+  outcome.again = [context, message = std::move(message), round = wait.round,
+                   until = std::min(latest, wait.until)]() -> std::optional<Reply> {
     const ReportRounds& reports = context.store->node().report_rounds();
     const bool waits = reports.state() == ReportRounds::State::kAnswers && !reports.done(round);
     if (waits && monotonic_now() < until) return std::nullopt;
@@ -367,7 +367,7 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
       (operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
        operation == KeyOperation::kUnpin || operation == KeyOperation::kUnpinOwn);
   auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version,
-               latest = later(arrival.now, message.wait_ns)] {
+               latest = later(arrival.now, message.wait_ns / 3)] {
     Node& node = context.store->node();
     wire::Applied applied;
     // While a restarted node is restoring its old pins, an unpin request may be undone. Tell the
@@ -394,7 +394,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
     } catch (const NotJournaled&) {
       applied.lasts = false;
     }
-    if (operation == KeyOperation::kRemove && applied.count > 0)
+    // A removal that has found nothing waits too, because another one may have just preceded it.
+    if (operation == KeyOperation::kRemove && !message.keys.empty())
       return reply_once_unindexed(context, std::move(applied), latest);
     Reply reply = reply_with(applied);
     reply.none = message.quiet;

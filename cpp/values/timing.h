@@ -96,9 +96,10 @@ struct ClusterTiming {
   Nanos no_room_pause = 5 * kMillisecond;
   // This long after a put that no master has heard of, the index has it or its node is suspect.
   Nanos unreported_put = 10'000 * kMillisecond;
-  // A pin waits this long for a node that is not known to hold any of its blocks. So does one round
-  // of `replicate` for a holder.
+  // A pin waits this long for a node that is not known to hold any of its blocks.
   Nanos own_put_search = 1'000 * kMillisecond;
+  // `replicate` waits this long for a holder's answer, and for progress before it orders again.
+  Nanos replicate_stall = 1'000 * kMillisecond;
   // A node is never marked as slow for a request that takes less than this, because CPU contention
   // alone can cause such a delay.
   Nanos slow_call = 10 * kMillisecond;

@@ -481,8 +481,8 @@ struct Apply {
   // reads them.
   bool hands_over = false;
   void fields3(auto& c) { c(hands_over); }
-  // `wait_ns` is how long the request may wait for the SSD, or a removal for the masters. Pins
-  // and prefetches always get at least the node's default timeout.
+  // `wait_ns` is how long the request may wait for the SSD. Pins and prefetches always get at least
+  // the node's default timeout. A removal waits at most a third of it for the masters.
   Nanos wait_ns = 0;
   void fields4(auto& c) { c(wait_ns); }
   // `ttl_ns` makes a pin expire after that time. If `soft` is also set, the node may release the

@@ -1,5 +1,6 @@
 """Tests calls while the master's index may still list blocks that a node has dropped."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 
@@ -59,18 +60,25 @@ def test_a_put_counts_only_the_replicas_that_exist(tmp_path):
         assert (result.count(Status.EXISTS), result.replicas) == (len(keys), 1)
 
 
+@contextmanager
+def linked_node(folder, *master_flags, **options):
+    """Yields a cluster, its node, and the relay through which that node reaches the master."""
+    with (
+        Pool(folder, *master_flags) as pool,
+        Relay(pool.master.address) as link,
+        NodeProcess(folder, master=link.address, dram=16 * MIB, **options) as node,
+    ):
+        pool.await_answer(node.address)
+        yield pool, node, link
+
+
 @pytest.mark.parametrize("has_ssd", [False, True], ids=["DRAM", "SSD"])
 @pytest.mark.parametrize("call", ["remove", "clear"])
 def test_a_lookup_right_after_a_removal_misses(tmp_path, set_timing, call, has_ssd):
     set_timing(removal_report=20)
     options = {"ssd": str(tmp_path / "ssd"), "ssd_capacity": "32MiB"} if has_ssd else {}
-    with (
-        Pool(tmp_path) as pool,
-        Relay(pool.master.address) as link,
-        NodeProcess(tmp_path, master=link.address, dram=16 * MIB, **options) as node,
-    ):
-        pool.await_answer(node.address)
-        store = pool.store(spec=SPEC)
+    with linked_node(tmp_path, **options) as (pool, _, link):
+        store = pool.store(spec=SPEC, timeout_s=60)
         keys = store.keys(range(16 * 4))
         assert store.put(keys, values(len(keys), 1)).ok
         until(lambda: store.exists(keys).all())
@@ -80,33 +88,41 @@ def test_a_lookup_right_after_a_removal_misses(tmp_path, set_timing, call, has_s
         assert store.match_prefix(keys).blocks == 0
 
 
-@pytest.mark.parametrize("call", ["remove", "clear"])
-def test_a_removal_succeeds_although_its_report_stalls(tmp_path, set_timing, call):
-    # Only the client's timeout can end the wait of `remove` in time.
-    set_timing(report=120, removal_report=120 if call == "remove" else 0.2)
-    with (
-        Pool(tmp_path) as pool,
-        Relay(pool.master.address) as link,
-        NodeProcess(tmp_path, master=link.address, dram=16 * MIB) as node,
-    ):
-        pool.await_answer(node.address)
-        store = pool.store(node.address, SPEC, timeout_s=4)
+def test_a_removal_that_finds_nothing_waits_for_the_one_before_it(tmp_path, set_timing):
+    set_timing(report=120, removal_report=120)
+    with linked_node(tmp_path) as (pool, node, link), ThreadPoolExecutor(1) as thread:
+        hasty, patient = (pool.store(node.address, SPEC, timeout_s=each) for each in (4, 120))
+        assert hasty.put(["name"], values(1, 1)).ok
+        link.freeze()
+        assert hasty.remove(["name"]) == 1  # It gives up on the master within its timeout.
+        removed = thread.submit(patient.remove, ["name"])
+        assert not wait([removed], 0.2).done
+        link.thaw()
+        assert removed.result() == 0
+
+
+def test_a_stalled_master_delays_only_the_first_removal(tmp_path, set_timing):
+    set_timing(report=120, removal_report=1)
+    with linked_node(tmp_path) as (pool, node, link):
+        store = pool.store(node.address, SPEC, timeout_s=60)
         assert store.put(["name"], values(1, 1)).ok
         link.freeze()
-        store.remove(["name"]) if call == "remove" else store.clear()
-        assert not store.exists(["name"]).any()
+        store.clear()
+        began = time.monotonic()
+        for _ in range(20):
+            store.remove(["name"])
+        assert time.monotonic() - began < 10
         link.thaw()
 
 
+@pytest.mark.slow
 def test_replicate_takes_no_silent_node_for_a_holder(tmp_path, set_timing):
     set_timing(report=120)
+    flags = ("--suspect-s", "60", "--strike-off-s", "120")
     with (
-        Pool(tmp_path, "--suspect-s", "60", "--strike-off-s", "120") as pool,
-        Relay(pool.master.address) as link,
-        NodeProcess(tmp_path, master=link.address, dram=16 * MIB) as destination,
+        linked_node(tmp_path, *flags) as (pool, destination, link),
         ThreadPoolExecutor(1) as thread,
     ):
-        pool.await_answer(destination.address)
         source, store = pool.node(""), pool.store(spec=SPEC, match_timeout_s=2)
         assert store.put(["name"], values(1, 1), node=destination.address).ok
         assert store.wait(["name"])
@@ -116,7 +132,19 @@ def test_replicate_takes_no_silent_node_for_a_holder(tmp_path, set_timing):
         with destination.paused():
             assert store.replicate(["name"], node=destination.address, timeout=0) == 0
             copied = thread.submit(store.replicate, ["name"], node=destination.address, timeout=60)
-            assert not wait([copied], 0.5).done
+            assert not wait([copied], 2.5).done
         link.thaw()
         assert copied.result() == 1
         assert pool.store(destination.address, SPEC).exists(["name"]).all()
+
+
+@pytest.mark.slow
+def test_replicate_turns_to_another_source(tmp_path, set_timing):
+    set_timing(replicate_stall=0.2)
+    with Pool(tmp_path) as pool:
+        first, second, destination = (pool.node("") for _ in range(3))
+        store = pool.store(spec=SPEC)
+        for holder in (first, second):
+            assert pool.store(holder.address, SPEC).put(["name"], values(1, 1)).ok
+        first.kill()
+        assert store.replicate(["name"], node=destination.address, timeout=40) == 1

@@ -1,0 +1,148 @@
+// This file implements ClusterClient::replicate, which orders copies and waits for them.
+#include <algorithm>
+#include <map>
+#include <thread>
+
+#include "cluster_client/cluster_client.h"
+#include "values/timing.h"
+
+namespace kvstore {
+namespace {
+
+// The index may still list a node that has dropped a block, for example after an eviction or while
+// the node's reports stall. A Confirmation says what the listed nodes answer for one key.
+struct Confirmation {
+  ClusterMap::Members holders;  // These nodes have the block.
+  bool has_denial = false, has_silence = false;
+};
+
+std::vector<Confirmation> confirm_holders(ClusterMap& map, KeySpan keys, Deadline wait) {
+  std::vector<Confirmation> answers(keys.size());
+  std::map<ClusterMap::MemberPtr, std::vector<size_t>> listed_at;
+  size_t at = 0;
+  for (const ClusterMap::Run& run : map.locate(keys, false, wait)) {
+    for (const size_t end = at + run.blocks; at < end; ++at) {
+      for (const ClusterMap::MemberPtr& holder : run.holders) listed_at[holder].push_back(at);
+      answers[at].has_silence = run.has_silent_holder;
+    }
+  }
+  wait.deadline = std::min(wait.deadline, monotonic_now() + timing.cluster.replicate_stall);
+  std::mutex mutex;
+  const auto ask_one = [&](size_t turn) {
+    const auto& [member, listed] = *std::next(listed_at.begin(), static_cast<ptrdiff_t>(turn));
+    std::vector<bool> held;
+    try {
+      if (const auto client = map.client_of(*member))
+        held = client->exists(pick(keys, listed), wait);
+    } catch (const std::system_error&) {  // The node counts as silent.
+      held.clear();
+    }
+    const std::lock_guard lock(mutex);
+    for (size_t i = 0; i < listed.size(); ++i) {
+      Confirmation& answer = answers[listed[i]];
+      if (held.empty()) {
+        answer.has_silence = true;
+      } else if (held[i]) {
+        answer.holders.push_back(member);
+      } else {
+        answer.has_denial = true;
+      }
+    }
+  };
+  if (!listed_at.empty()) ClusterMap::fan_out(listed_at.size(), ask_one);
+  return answers;
+}
+
+// ReplicationProgress counts the finished keys after each look at their holders, and says which
+// keys to order again. While its index lists a former holder, the master skips a key or chooses a
+// source that lacks it. So a key is due again when all its listed holders confirm it. A source may
+// also fail, so all unfinished keys are due after a stall, which doubles each time.
+class ReplicationProgress {
+ public:
+  explicit ReplicationProgress(KeySpan keys) : keys_(keys), is_in_doubt_(keys.size()) {}
+
+  std::vector<BlockKey> update(const std::vector<Confirmation>& answers, const auto& is_done) {
+    const Nanos now = monotonic_now();
+    const bool stalls = now - moved_at_ > stall_;
+    std::vector<BlockKey> due;
+    done_ = coming_ = 0;
+    for (size_t i = 0; i < keys_.size(); ++i) {
+      const auto& [holders, has_denial, has_silence] = answers[i];
+      const bool done = !holders.empty() && is_done(holders);
+      const bool comes = !done && (has_silence || !holders.empty());
+      const bool doubts = !done && (has_denial || has_silence);
+      done_ += done ? 1 : 0;
+      coming_ += comes ? 1 : 0;
+      if (comes && (stalls || (is_in_doubt_[i] && !doubts))) due.push_back(keys_[i]);
+      is_in_doubt_[i] = doubts;
+    }
+    if (stalls) stall_ *= 2;
+    if (stalls || done_ > done_max_) moved_at_ = now;
+    done_max_ = std::max(done_max_, done_);
+    return due;
+  }
+  size_t done() const { return done_; }
+  size_t coming() const { return coming_; }
+  bool doubts_index() const { return std::ranges::count(is_in_doubt_, true) > 0; }
+
+ private:
+  const KeySpan keys_;
+  std::vector<bool> is_in_doubt_;
+  size_t done_ = 0, done_max_ = 0, coming_ = 0;
+  Nanos moved_at_ = monotonic_now(), stall_ = timing.cluster.replicate_stall;
+};
+
+}  // namespace
+
+size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLimits& limits) {
+  NodeSession& master = map_.master();
+  const auto refuse = [](const std::string& message) {
+    throw std::system_error(std::make_error_code(std::errc::operation_not_supported), message);
+  };
+  if (!wire::tenant_in(master.options().token.get().current).empty())
+    refuse("replicate needs the cluster's token, not a tenant's");
+  if (master.wire_version() < 2)
+    refuse("this master speaks wire 1, which cannot copy blocks between nodes; upgrade it");
+  map_.require_known(map_.wait_of(limits), "nothing was replicated");
+  const unsigned wanted = master.options().replicas;
+  // Always allow enough time to send the request to the master. Replication then starts even if the
+  // caller's timeout is zero.
+  const Nanos asked_by =
+      std::max(limits.waits ? limits.deadline : 0, monotonic_now() + master.options().locate);
+  if (node.empty() && wanted > 1) writer_.touch_held(keys, {asked_by, limits.cancelled});
+  const auto asking = [&] {
+    return Deadline{std::max(asked_by, map_.match_wait().deadline), limits.cancelled};
+  };
+  const auto order = [&](std::vector<BlockKey> some) -> std::optional<wire::Replicating> {
+    const wire::Replicate message{std::move(some), node, static_cast<uint8_t>(wanted)};
+    wire::Replicating answer;
+    if (master.ask(message, &answer, asking(), true) != Io::kDone) return std::nullopt;
+    return answer;
+  };
+  const auto is_done = [&](const ClusterMap::Members& holders) {
+    const auto is_named = [&](const MemberPtr& member) { return member->node.address == node; };
+    return node.empty() ? holders.size() >= std::min<size_t>(wanted, map_.size())
+                        : std::ranges::any_of(holders, is_named);
+  };
+
+  // Look before ordering. Otherwise the index could catch up in between, and hide a skipped key.
+  ReplicationProgress progress(keys);
+  progress.update(confirm_holders(map_, keys, asking()), is_done);
+  const auto first = order({keys.begin(), keys.end()});
+  if (!first) throw_unavailable("nothing was replicated: the master does not answer");
+  if (!first->refusal.empty()) refuse("node=\"" + shown(node) + "\" " + shown(first->refusal));
+  for (bool awaits_copies = first->ordered > 0; progress.coming() > 0;) {
+    if (!(awaits_copies && limits.waits && early_end(limits) == Status::kOk) &&
+        !(progress.doubts_index() && early_end({asked_by, limits.cancelled}) == Status::kOk))
+      break;
+    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster.cluster_retry));
+    auto due = progress.update(confirm_holders(map_, keys, asking()), is_done);
+    if (due.empty()) continue;
+    // An order that fails now is repeated after the next stall.
+    const auto next = order(std::move(due));
+    awaits_copies |= !next || next->ordered > 0 || !next->refusal.empty();
+  }
+  return progress.done();
+}
+
+}  // namespace kvstore
