@@ -123,15 +123,16 @@ def test_replicate_takes_no_silent_node_for_a_holder(tmp_path, set_timing):
         linked_node(tmp_path, *flags) as (pool, destination, link),
         ThreadPoolExecutor(1) as thread,
     ):
-        source, store = pool.node(""), pool.store(spec=SPEC, match_timeout_s=2)
+        source, store = pool.node(""), pool.store(spec=SPEC)
+        hasty = pool.store(spec=SPEC, timeout_s=1)  # It soon takes a silent node to be down.
         assert store.put(["name"], values(1, 1), node=destination.address).ok
-        assert store.wait(["name"])
+        assert hasty.wait(["name"], 60)
         link.freeze()
         store.clear()
         assert store.put(["name"], values(1, 2), node=source.address).ok
         with destination.paused():
             assert store.replicate(["name"], node=destination.address, timeout=0) == 0
-            copied = thread.submit(store.replicate, ["name"], node=destination.address, timeout=60)
+            copied = thread.submit(hasty.replicate, ["name"], node=destination.address, timeout=60)
             assert not wait([copied], 2.5).done
         link.thaw()
         assert copied.result() == 1
