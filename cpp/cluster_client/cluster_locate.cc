@@ -175,7 +175,7 @@ std::vector<ClusterMap::Run> ClusterMap::runs_of(const wire::Located& located, s
       if (at == held.nodes.end() || member->fenced.load()) continue;
       if (client_of(*member, until) == nullptr) {
         if (is_late(*member)) next.late.push_back(member);
-        next.has_silent_holder |= !is_dead(*member);
+        next.is_uncertain |= !is_dead(*member);
         continue;
       }
       next.holders.push_back(member);
@@ -268,7 +268,7 @@ std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> key
   for (Members& members : holders) {
     if (run && members.empty()) break;
     if (runs.empty() || runs.back().holders != members)
-      runs.push_back({0, std::move(members), {}, {}, asked});
+      runs.push_back({0, std::move(members), {}, {}, asked, true});
     ++runs.back().blocks;
   }
   assign_readers(keys, runs);

@@ -87,7 +87,8 @@ class ClusterMap {
     // `readers` lists the nodes chosen to serve these blocks. Each serves an equal share.
     Members readers{};
     Members late{};  // `late` lists nodes that may hold the blocks but have just timed out.
-    bool has_silent_holder = false;  // The index lists a node that is alive but does not answer.
+    // The index lists a node that is alive but does not answer, or the index is not complete.
+    bool is_uncertain = false;
 
     size_t blocks_per_reader() const {
       return (blocks - 1) / std::max<size_t>(1, readers.size()) + 1;

@@ -13,7 +13,8 @@ namespace {
 // the node's reports stall. A Confirmation says what the listed nodes answer for one key.
 struct Confirmation {
   ClusterMap::Members holders;  // These nodes have the block.
-  bool has_denial = false, has_silence = false;
+  bool has_denial = false;
+  bool is_uncertain = false;  // A listed node is silent, or the index is not complete.
 };
 
 std::vector<Confirmation> confirm_holders(ClusterMap& map, KeySpan keys, Deadline wait) {
@@ -23,7 +24,7 @@ std::vector<Confirmation> confirm_holders(ClusterMap& map, KeySpan keys, Deadlin
   for (const ClusterMap::Run& run : map.locate(keys, false, wait)) {
     for (const size_t end = at + run.blocks; at < end; ++at) {
       for (const ClusterMap::MemberPtr& holder : run.holders) listed_at[holder].push_back(at);
-      answers[at].has_silence = run.has_silent_holder;
+      answers[at].is_uncertain = run.is_uncertain;
     }
   }
   wait.deadline = std::min(wait.deadline, monotonic_now() + timing.cluster.replicate_stall);
@@ -41,7 +42,7 @@ std::vector<Confirmation> confirm_holders(ClusterMap& map, KeySpan keys, Deadlin
     for (size_t i = 0; i < listed.size(); ++i) {
       Confirmation& answer = answers[listed[i]];
       if (held.empty()) {
-        answer.has_silence = true;
+        answer.is_uncertain = true;
       } else if (held[i]) {
         answer.holders.push_back(member);
       } else {
@@ -67,10 +68,10 @@ class ReplicationProgress {
     std::vector<BlockKey> due;
     done_ = coming_ = 0;
     for (size_t i = 0; i < keys_.size(); ++i) {
-      const auto& [holders, has_denial, has_silence] = answers[i];
+      const auto& [holders, has_denial, is_uncertain] = answers[i];
       const bool done = !holders.empty() && is_done(holders);
-      const bool comes = !done && (has_silence || !holders.empty());
-      const bool doubts = !done && (has_denial || has_silence);
+      const bool comes = !done && (is_uncertain || !holders.empty());
+      const bool doubts = !done && (has_denial || is_uncertain);
       done_ += done ? 1 : 0;
       coming_ += comes ? 1 : 0;
       if (comes && (stalls || (is_in_doubt_[i] && !doubts))) due.push_back(keys_[i]);

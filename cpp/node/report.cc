@@ -30,20 +30,27 @@ void ReportRounds::exchange_usage(Nanos until) {
     std::this_thread::sleep_for(std::chrono::microseconds(200));
 }
 
-ReportRounds::RemovalWait ReportRounds::report_removal() {
-  const uint64_t round = next();
+uint64_t ReportRounds::report_removal() {
+  const Nanos now = monotonic_now();
   const std::lock_guard lock(mutex_);
-  if (is_acknowledged(oldest_removal_.round))
-    oldest_removal_ = {round, later(monotonic_now(), timing.server.removal_report)};
-  return {round, oldest_removal_.until};
+  for (Master& master : masters_) {
+    if (master.done >= last_removal_) master.silent_since = now;
+  }
+  asked_.notify_all();
+  return last_removal_ = ++wanted_;
+}
+
+bool ReportRounds::delays_removal(uint64_t round) const {
+  const Nanos now = monotonic_now();
+  const std::lock_guard lock(mutex_);
+  return std::ranges::any_of(masters_, [&](const Master& master) {
+    return master.is_connected && master.done < round &&
+           now - master.silent_since < timing.server.removal_report;
+  });
 }
 
 bool ReportRounds::done(uint64_t round) const {
   const std::lock_guard lock(mutex_);
-  return is_acknowledged(round);
-}
-
-bool ReportRounds::is_acknowledged(uint64_t round) const {
   const auto has = [&](const Master& master) { return master.done >= round; };
   return std::ranges::any_of(masters_, has) &&
          std::ranges::all_of(masters_,
@@ -78,14 +85,15 @@ uint64_t ReportRounds::begin(size_t master) {
 
 bool ReportRounds::end(size_t master, uint64_t round) {
   const std::lock_guard lock(mutex_);
-  masters_[master].answers = true;
+  masters_[master].is_connected = masters_[master].answers = true;
+  masters_[master].silent_since = monotonic_now();
   publish();
   return std::exchange(masters_[master].done, round) < round;
 }
 
 void ReportRounds::lose(size_t master) {
   const std::lock_guard lock(mutex_);
-  masters_[master].answers = false;
+  masters_[master].is_connected = masters_[master].answers = false;
   publish();
 }
 
@@ -93,7 +101,7 @@ void ReportRounds::wait(size_t master, Nanos until) {
   std::unique_lock lock(mutex_);
   Master& own = masters_[master];
   asked_.wait_until(lock, to_time_point(until),
-                    [&] { return own.woken || (wanted_ > own.begun && own.answers); });
+                    [&] { return own.woken || (wanted_ > own.begun && own.is_connected); });
   own.woken = false;
 }
 

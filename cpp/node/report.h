@@ -48,13 +48,12 @@ class ReportRounds {
   // two round trips, because the previous report may still be in flight.
   Nanos put_wait() const;
 
-  // Asks for a report after a removal, which then waits for done(round) or `until`. Removals share
-  // the deadline of an earlier, unacknowledged one, so a stalled master delays them only once.
-  struct RemovalWait {
-    uint64_t round = 0;
-    Nanos until = 0;
-  };
-  RemovalWait report_removal();
+  // Does the same as next(), for a removal.
+  uint64_t report_removal();
+  // Returns whether a removal should still wait for that report. It waits for every connected
+  // master, even one that puts ignore, until that master has been silent for `removal_report`. So a
+  // stalled master delays removals only once, and they still wait for the other masters.
+  bool delays_removal(uint64_t round) const;
 
   uint64_t begin(size_t master);
   void note_round_trip(size_t master, Nanos took);
@@ -69,22 +68,21 @@ class ReportRounds {
 
  private:
   struct Master {
-    bool answers = false;
+    bool is_connected = false;
+    bool answers = false;  // It is connected, and no put has given up on it.
     bool woken = false;
     uint64_t begun = 0, done = 0;
-    Nanos round_trip = 0;  // Holds the round-trip time of the last report to this master.
+    Nanos round_trip = 0;    // Holds the round-trip time of the last report to this master.
+    Nanos silent_since = 0;  // Its last reply, or the first removal after it, happened then.
   };
-  // REQUIRES for both: mutex_ is held.
-  void publish();
-  bool is_acknowledged(uint64_t round) const;
+  void publish();  // REQUIRES: mutex_ is held.
 
   std::atomic<State> state_{State::kNoMaster};
   std::atomic<uint64_t> usage_requests_{0};
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
   std::array<Master, kMastersMax> masters_;
-  uint64_t wanted_ = 0;
-  RemovalWait oldest_removal_;
+  uint64_t wanted_ = 0, last_removal_ = 0;
   std::condition_variable asked_;
 };
 

@@ -330,14 +330,13 @@ Outcome complain(const RequestContext& context, const wire::Complain& message) {
 template <class Message>
 Outcome reply_once_unindexed(const RequestContext& context, Message message, Nanos latest) {
   ReportRounds& rounds = context.store->node().report_rounds();
-  if (rounds.state() != ReportRounds::State::kAnswers) return answer_with(message);
-  const ReportRounds::RemovalWait wait = rounds.report_removal();
+  const uint64_t round = rounds.report_removal();
+  if (!rounds.delays_removal(round)) return answer_with(message);
+  const Nanos until = std::min(latest, later(monotonic_now(), timing.server.removal_report));
   Outcome outcome;
-  outcome.again = [context, message = std::move(message), round = wait.round,
-                   until = std::min(latest, wait.until)]() -> std::optional<Reply> {
-    const ReportRounds& reports = context.store->node().report_rounds();
-    const bool waits = reports.state() == ReportRounds::State::kAnswers && !reports.done(round);
-    if (waits && monotonic_now() < until) return std::nullopt;
+  outcome.again = [context, message = std::move(message), round, until]() -> std::optional<Reply> {
+    if (context.store->node().report_rounds().delays_removal(round) && monotonic_now() < until)
+      return std::nullopt;
     return reply_with(message);
   };
   return outcome;
@@ -366,8 +365,10 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
       tenant != nullptr && tenant->pinned.has_quota() &&
       (operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
        operation == KeyOperation::kUnpin || operation == KeyOperation::kUnpinOwn);
+  // Before wire version 4, a client does not say how long it waits, but it allows for a put's wait.
+  const Nanos index_wait = arrival.version < 4 ? timing.server.put_report : message.wait_ns / 3;
   auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version,
-               latest = later(arrival.now, message.wait_ns / 3)] {
+               latest = later(arrival.now, index_wait)] {
     Node& node = context.store->node();
     wire::Applied applied;
     // While a restarted node is restoring its old pins, an unpin request may be undone. Tell the

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 
 import numpy as np
 import pytest
+import raw
 from nodes import MIB, NodeProcess, until
 from pool import Pool
 from relay import Relay
@@ -61,10 +62,10 @@ def test_a_put_counts_only_the_replicas_that_exist(tmp_path):
 
 
 @contextmanager
-def linked_node(folder, *master_flags, **options):
+def linked_node(folder, **options):
     """Yields a cluster, its node, and the relay through which that node reaches the master."""
     with (
-        Pool(folder, *master_flags) as pool,
+        Pool(folder, "--suspect-s", "60", "--strike-off-s", "120") as pool,
         Relay(pool.master.address) as link,
         NodeProcess(folder, master=link.address, dram=16 * MIB, **options) as node,
     ):
@@ -101,6 +102,35 @@ def test_a_removal_that_finds_nothing_waits_for_the_one_before_it(tmp_path, set_
         assert removed.result() == 0
 
 
+def test_a_removal_waits_for_a_master_on_which_a_put_has_given_up(tmp_path, set_timing):
+    set_timing(report=120, removal_report=120, put_report=0.05)
+    with linked_node(tmp_path) as (pool, node, link), ThreadPoolExecutor(1) as thread:
+        direct, store = pool.store(node.address, SPEC, timeout_s=120), pool.store(spec=SPEC)
+        assert direct.put(["name"], values(1, 1)).ok
+        assert store.wait(["name"], 60)
+        link.freeze()
+        assert not direct.put(["other"], values(1, 1)).visible
+        removed = thread.submit(direct.remove, ["name"])
+        assert not wait([removed], 0.2).done
+        link.thaw()
+        assert removed.result() == 1
+        assert not store.exists(["name"]).any()
+
+
+def test_the_removal_of_a_client_of_wire_1_waits_too(tmp_path, set_timing):
+    set_timing(report=120, removal_report=120, put_report=120)
+    with (
+        linked_node(tmp_path) as (_, node, link),
+        raw.Client(node.address, b"") as old,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        link.freeze()
+        removed = thread.submit(old.line.ask, "Apply", "Applied", operation=0, keys=[raw.key(1)])
+        assert not wait([removed], 0.2).done
+        link.thaw()
+        assert removed.result().count == 0
+
+
 def test_a_stalled_master_delays_only_the_first_removal(tmp_path, set_timing):
     set_timing(report=120, removal_report=1)
     with linked_node(tmp_path) as (pool, node, link):
@@ -118,11 +148,7 @@ def test_a_stalled_master_delays_only_the_first_removal(tmp_path, set_timing):
 @pytest.mark.slow
 def test_replicate_takes_no_silent_node_for_a_holder(tmp_path, set_timing):
     set_timing(report=120)
-    flags = ("--suspect-s", "60", "--strike-off-s", "120")
-    with (
-        linked_node(tmp_path, *flags) as (pool, destination, link),
-        ThreadPoolExecutor(1) as thread,
-    ):
+    with linked_node(tmp_path) as (pool, destination, link), ThreadPoolExecutor(1) as thread:
         source, store = pool.node(""), pool.store(spec=SPEC)
         hasty = pool.store(spec=SPEC, timeout_s=1)  # It soon takes a silent node to be down.
         assert store.put(["name"], values(1, 1), node=destination.address).ok
@@ -137,6 +163,23 @@ def test_replicate_takes_no_silent_node_for_a_holder(tmp_path, set_timing):
         link.thaw()
         assert copied.result() == 1
         assert pool.store(destination.address, SPEC).exists(["name"]).all()
+
+
+@pytest.mark.slow
+def test_replicate_waits_for_a_source_to_join_a_new_master(tmp_path, set_timing):
+    set_timing(replicate_stall=0.2)
+    with linked_node(tmp_path) as (pool, source, link), ThreadPoolExecutor(1) as thread:
+        destination, store = pool.node(""), pool.store(spec=SPEC)
+        assert store.put(["name"], values(1, 1), node=source.address).ok
+        link.refuse()
+        pool.master.kill()
+        set_timing(settling=120)
+        pool.master.start()
+        pool.await_answer(destination.address)
+        copied = thread.submit(store.replicate, ["name"], node=destination.address, timeout=60)
+        assert not wait([copied], 1).done, copied.result()
+        link.refuse(False)
+        assert copied.result() == 1
 
 
 @pytest.mark.slow
