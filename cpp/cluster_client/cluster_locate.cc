@@ -247,8 +247,13 @@ std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> key
                                                    Nanos until, Members asked,
                                                    const std::vector<Run>& known) {
   std::vector<Members> holders;
-  for (const Run& some : known) holders.insert(holders.end(), some.blocks, some.holders);
+  std::vector<bool> is_uncertain;
+  for (const Run& some : known) {
+    holders.insert(holders.end(), some.blocks, some.holders);
+    is_uncertain.insert(is_uncertain.end(), some.blocks, some.is_uncertain);
+  }
   holders.resize(keys.size());
+  is_uncertain.resize(keys.size(), true);
   if (keys.empty()) return {};
   std::erase_if(asked, [](const MemberPtr& member) { return member->fenced.load(); });
   if (asked.size() > kNodesAskedMax) asked.resize(kNodesAskedMax);
@@ -257,7 +262,9 @@ std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> key
     try {
       const std::vector<bool> held = client ? client->exists(keys) : std::vector<bool>();
       for (size_t i = 0; i < held.size(); ++i) {
-        if (held[i]) holders[i].push_back(member);
+        if (!held[i]) continue;
+        holders[i].push_back(member);
+        is_uncertain[i] = true;
       }
     } catch (const std::system_error&) {  // The blocks of an unreachable node count as missing.
       continue;
@@ -265,11 +272,12 @@ std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> key
   }
   std::erase_if(asked, [](const MemberPtr& member) { return !is_late(*member); });
   std::vector<Run> runs;
-  for (Members& members : holders) {
-    if (run && members.empty()) break;
-    if (runs.empty() || runs.back().holders != members)
-      runs.push_back({0, std::move(members), {}, {}, asked, true});
+  for (size_t i = 0; i < keys.size(); ++i) {
+    if (run && holders[i].empty()) break;
+    if (runs.empty() || runs.back().holders != holders[i])
+      runs.push_back({0, std::move(holders[i]), {}, {}, asked});
     ++runs.back().blocks;
+    if (is_uncertain[i]) runs.back().is_uncertain = true;
   }
   assign_readers(keys, runs);
   return runs;

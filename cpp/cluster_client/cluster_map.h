@@ -87,7 +87,7 @@ class ClusterMap {
     // `readers` lists the nodes chosen to serve these blocks. Each serves an equal share.
     Members readers{};
     Members late{};  // `late` lists nodes that may hold the blocks but have just timed out.
-    // The index lists a node that is alive but does not answer, or the index is not complete.
+    // The index lists a node that is alive but does not answer, or it may lack a holder.
     bool is_uncertain = false;
 
     size_t blocks_per_reader() const {

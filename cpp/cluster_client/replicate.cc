@@ -14,7 +14,7 @@ namespace {
 struct Confirmation {
   ClusterMap::Members holders;  // These nodes have the block.
   bool has_denial = false;
-  bool is_uncertain = false;  // A listed node is silent, or the index is not complete.
+  bool is_uncertain = false;  // A listed node is silent, or the index may lack a holder.
 };
 
 std::vector<Confirmation> confirm_holders(ClusterMap& map, KeySpan keys, Deadline wait) {
@@ -57,10 +57,12 @@ std::vector<Confirmation> confirm_holders(ClusterMap& map, KeySpan keys, Deadlin
 // ReplicationProgress counts the finished keys after each look at their holders, and says which
 // keys to order again. While its index lists a former holder, the master skips a key or chooses a
 // source that lacks it. So a key is due again when all its listed holders confirm it. A source may
-// also fail, so all unfinished keys are due after a stall, which doubles each time.
+// also fail, so all unfinished keys are due after a stall, which doubles each time. A key that
+// has finished once is never due again, because a full destination would evict others for it.
 class ReplicationProgress {
  public:
-  explicit ReplicationProgress(KeySpan keys) : keys_(keys), is_in_doubt_(keys.size()) {}
+  explicit ReplicationProgress(KeySpan keys)
+      : keys_(keys), is_in_doubt_(keys.size()), has_finished_(keys.size()) {}
 
   std::vector<BlockKey> update(const std::vector<Confirmation>& answers, const auto& is_done) {
     const Nanos now = monotonic_now();
@@ -74,7 +76,9 @@ class ReplicationProgress {
       const bool doubts = !done && (has_denial || is_uncertain);
       done_ += done ? 1 : 0;
       coming_ += comes ? 1 : 0;
-      if (comes && (stalls || (is_in_doubt_[i] && !doubts))) due.push_back(keys_[i]);
+      if (done) has_finished_[i] = true;
+      if (comes && !has_finished_[i] && (stalls || (is_in_doubt_[i] && !doubts)))
+        due.push_back(keys_[i]);
       is_in_doubt_[i] = doubts;
     }
     if (stalls) stall_ *= 2;
@@ -88,7 +92,7 @@ class ReplicationProgress {
 
  private:
   const KeySpan keys_;
-  std::vector<bool> is_in_doubt_;
+  std::vector<bool> is_in_doubt_, has_finished_;
   size_t done_ = 0, done_max_ = 0, coming_ = 0;
   Nanos moved_at_ = monotonic_now(), stall_ = timing.cluster.replicate_stall;
 };
@@ -122,26 +126,37 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   };
   const auto is_done = [&](const ClusterMap::Members& holders) {
     const auto is_named = [&](const MemberPtr& member) { return member->node.address == node; };
-    return node.empty() ? holders.size() >= std::min<size_t>(wanted, map_.size())
-                        : std::ranges::any_of(holders, is_named);
+    if (!node.empty()) return std::ranges::any_of(holders, is_named);
+    // A small cluster needs fewer replicas, but a new master may not know all its nodes yet.
+    return holders.size() >= wanted || (map_.settled() && holders.size() >= map_.size());
+  };
+  const auto may_ask = [&] { return early_end({asked_by, limits.cancelled}) == Status::kOk; };
+  const auto pause = [] {
+    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster.cluster_retry));
   };
 
   // Look before ordering. Otherwise the index could catch up in between, and hide a skipped key.
   ReplicationProgress progress(keys);
   progress.update(confirm_holders(map_, keys, asking()), is_done);
-  const auto first = order({keys.begin(), keys.end()});
+  auto first = order({keys.begin(), keys.end()});
+  // A new master also refuses a destination that has not joined it yet.
+  while (first && !first->refusal.empty() && !map_.settled() && may_ask()) {
+    pause();
+    map_.refresh(asking());
+    first = order({keys.begin(), keys.end()});
+  }
   if (!first) throw_unavailable("nothing was replicated: the master does not answer");
   if (!first->refusal.empty()) refuse("node=\"" + shown(node) + "\" " + shown(first->refusal));
-  for (bool awaits_copies = first->ordered > 0; progress.coming() > 0;) {
+  for (bool awaits_copies = first->ordered > 0 || first->is_busy; progress.coming() > 0;) {
     if (!(awaits_copies && limits.waits && early_end(limits) == Status::kOk) &&
-        !(progress.doubts_index() && early_end({asked_by, limits.cancelled}) == Status::kOk))
+        !(progress.doubts_index() && may_ask()))
       break;
-    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster.cluster_retry));
+    pause();
     auto due = progress.update(confirm_holders(map_, keys, asking()), is_done);
     if (due.empty()) continue;
     // An order that fails now is repeated after the next stall.
     const auto next = order(std::move(due));
-    awaits_copies |= !next || next->ordered > 0 || !next->refusal.empty();
+    awaits_copies |= !next || next->ordered > 0 || next->is_busy || !next->refusal.empty();
   }
   return progress.done();
 }

@@ -675,7 +675,11 @@ void CopyScheduler::replicate(std::span<const BlockKey> keys, const std::string&
   }
   std::vector<Replicas> all = locate(keys);
   DestinationChooser chooser(members_.table(), 0);
-  const auto has_time = [](const Member& member) { return member.orders.keys_in < kQueuedKeysMax; };
+  const auto has_time = [&](const Member& member) {
+    const bool is_full = member.orders.keys_in >= kQueuedKeysMax;
+    answer->is_busy |= is_full;
+    return !is_full;
+  };
   for (size_t i = 0; i < keys.size(); ++i) {
     Nodes& holders = all[i].holders;
     const auto first = std::ranges::find_if(holders, &Member::is_source);
@@ -684,6 +688,7 @@ void CopyScheduler::replicate(std::span<const BlockKey> keys, const std::string&
     for (Member* const coming : named != nullptr ? Nodes() : orders_.destinations_of(keys[i])) {
       all[i].count += all[i].has(*coming) ? 0 : 1;
       holders.push_back(coming);
+      answer->is_busy = true;
     }
     for (auto more = named != nullptr ? 1 : replicas - static_cast<int>(all[i].count); more > 0;
          --more) {

@@ -310,6 +310,9 @@ struct Replicating {
   uint32_t ordered = 0;  // `ordered` is the number of block copies that the master has scheduled.
   std::string refusal;   // `refusal` is the error message, or empty if the request was accepted.
   void fields(auto& c) { c(ordered)(refusal); }
+  // If true, some keys were skipped because earlier copies are still under way.
+  bool is_busy = false;
+  void fields6(auto& c) { c(is_busy); }
 };
 
 }  // namespace kvstore::wire

@@ -390,6 +390,27 @@ def test_replicate_copies_to_a_node_or_to_the_wanted_count(pool):
                 single.replicate(keys_of(store, 1))
 
 
+@pytest.mark.slow
+def test_replicate_waits_for_the_copies_of_an_earlier_call(pool):
+    source, _ = pool.node("a", copy_rate="4MiB"), pool.node("b", copy_rate="4MiB")
+    put(pool.store(source.address), 0, 128)
+    store = pool.store(replicas=2)
+    keys = keys_of(store, 0, 128)
+    assert store.wait(keys, 60)
+    store.replicate(keys, timeout=0)
+    assert store.replicate(keys, timeout=60) == len(keys)
+
+
+@pytest.mark.slow
+def test_replicate_does_not_keep_refilling_a_small_destination(pool, set_timing):
+    set_timing(replicate_stall=0.5)
+    source, small = pool.node("a", 32), pool.node("b", 8, copy_rate="16MiB")
+    store = pool.store()
+    put(store, 0, 256, node=source.address)
+    assert store.replicate(keys_of(store, 0, 256), node=small.address, timeout=8) < 256
+    assert pool.copied("request") < 32 * MIB
+
+
 def test_routers_replicate_by_grpc(pool):
     first, second = pool.node("a"), pool.node("b")
     store = pool.store()

@@ -165,21 +165,43 @@ def test_replicate_takes_no_silent_node_for_a_holder(tmp_path, set_timing):
         assert pool.store(destination.address, SPEC).exists(["name"]).all()
 
 
+def restart_without(pool, link, other):
+    """Restarts the master, and waits for the `other` node. The node behind `link` cannot join."""
+    link.refuse()
+    pool.master.kill()
+    pool.master.start()
+    pool.await_answer(other.address)
+
+
 @pytest.mark.slow
-def test_replicate_waits_for_a_source_to_join_a_new_master(tmp_path, set_timing):
-    set_timing(replicate_stall=0.2)
-    with linked_node(tmp_path) as (pool, source, link), ThreadPoolExecutor(1) as thread:
-        destination, store = pool.node(""), pool.store(spec=SPEC)
+@pytest.mark.parametrize("role", ["source", "destination", "second replica"])
+def test_replicate_waits_for_a_node_to_join_a_new_master(tmp_path, set_timing, role):
+    set_timing(replicate_stall=0.2, settling=120)
+    with linked_node(tmp_path) as (pool, late, link), ThreadPoolExecutor(1) as thread:
+        early, store = pool.node(""), pool.store(spec=SPEC)
+        source, destination = (late, early) if role == "source" else (early, late)
         assert store.put(["name"], values(1, 1), node=source.address).ok
-        link.refuse()
-        pool.master.kill()
-        set_timing(settling=120)
-        pool.master.start()
-        pool.await_answer(destination.address)
-        copied = thread.submit(store.replicate, ["name"], node=destination.address, timeout=60)
+        restart_without(pool, link, early)
+        node = destination.address
+        if role == "second replica":  # This client has never heard of the late node.
+            store, node = pool.store(spec=SPEC, replicas=2), ""
+        copied = thread.submit(store.replicate, ["name"], node=node, timeout=60)
         assert not wait([copied], 1).done, copied.result()
         link.refuse(False)
         assert copied.result() == 1
+        assert pool.store(destination.address, SPEC).exists(["name"]).all()
+
+
+@pytest.mark.slow
+def test_replicate_does_not_wait_for_a_node_that_lacks_the_block(tmp_path, set_timing):
+    set_timing(settling=0, master_doubt=120)
+    with linked_node(tmp_path) as (pool, late, link), ThreadPoolExecutor(1) as thread:
+        early, store = pool.node(""), pool.store(spec=SPEC)
+        assert store.put(["name"], values(1, 1), node=late.address).ok
+        restart_without(pool, link, early)
+        copied = thread.submit(store.replicate, ["absent"], node=early.address, timeout=40)
+        assert copied.result(20) == 0
+        assert store.exists(["name"]).all()  # The client still asks the late node.
 
 
 @pytest.mark.slow
