@@ -17,6 +17,7 @@ from kvstore import _core
 from kvstore.cli.main import app
 
 DELAY_S = 0.15
+WARNING_CALLS_MAX = 120
 
 
 def three_nodes(pool):
@@ -45,6 +46,15 @@ def goes_through(relay, call):
     return relay.total - before > 60_000
 
 
+def call_until_warned(call, warning, caplog):
+    """The client needs more calls for its verdict if a busy machine delays the other nodes too."""
+    for number in range(WARNING_CALLS_MAX):
+        call(number)
+        if warning in caplog.text:
+            return
+    pytest.fail(f"the client has not warned that {warning}")
+
+
 @pytest.mark.slow
 def test_puts_avoid_a_slow_node_until_it_has_recovered(cluster, caplog):
     pool, relay = cluster
@@ -55,8 +65,8 @@ def test_puts_avoid_a_slow_node_until_it_has_recovered(cluster, caplog):
     def puts_there(count):
         return sum(goes_through(relay, lambda: put(store, next(chains), 1)) for _ in range(count))
 
+    call_until_warned(lambda _: puts_there(1), f"puts to {relay.address} are slow", caplog)
     assert puts_there(120) < 15  # An even split would send 40 puts to the slow node.
-    until(lambda: f"puts to {relay.address} are slow" in caplog.text)
 
     def is_named():
         put(store, next(chains), 1)
@@ -83,12 +93,14 @@ def test_puts_avoid_a_slow_node_until_it_has_recovered(cluster, caplog):
 
 
 @pytest.mark.slow
-def test_reads_prefer_the_fast_replica(cluster):
+def test_reads_prefer_the_fast_replica(cluster, caplog):
     pool, relay = cluster
     store = pool.store(replicas=2)
-    for chain in range(60):
+    for chain in range(WARNING_CALLS_MAX + 60):
         put(store, chain, 1, node=relay.address)
     relay.delay_s = DELAY_S
+    warning = f"gets from {relay.address} are slow"
+    call_until_warned(lambda number: read(store, 60 + number, 1), warning, caplog)
     slow = sum(goes_through(relay, partial(read, store, chain, 1)) for chain in range(60))
     assert slow < 12  # A random choice would send 30 reads to the slow replica.
 

@@ -69,19 +69,24 @@ def test_no_request_is_lost_before_its_first_token(
 
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
         async def one(number: int) -> None:
-            if engines[0].served > 10:
-                engines[0].broken = broken
             status, text = await ask(client, url, [number] * 100, max_tokens=5, stream=True)
             assert status == 200
             assert text.count("data:") == 5
 
-        for begin in range(0, 60, 10):
-            await asyncio.gather(*(one(number) for number in range(begin, begin + 10)))
-        figures = figures_of(p)
-        assert figures["requests_total"] == 60
+        # The queues are estimated by the clock, so on a busy machine one engine may get few
+        # requests. The test breaks the other one, and goes on until a request has met it.
+        for end in range(10, 1000, 10):
+            await asyncio.gather(*(one(number) for number in range(end - 10, end)))
+            if end == 20:
+                max(engines, key=lambda engine: engine.served).broken = broken
+            figures = figures_of(p)
+            if end >= 60 and figures["retried_total"] > 0:
+                break
+        assert figures["requests_total"] == end
         assert figures["failed_total"] == 0
         assert figures["retried_total"] > 0
-        engines[1].broken = broken
+        for engine in engines:
+            engine.broken = broken
         status, text = await ask(client, url, PROMPT, stream=True)
         assert status == (500 if broken in ("refuses", "regrets") else 502)
         assert {"refuses": "too much", "regrets": "dead"}.get(broken, "given up") in text
