@@ -57,10 +57,16 @@ struct Promoter::Claims {
 
 Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool run,
                                    const CallLimits& limits, const OnRead& on_read) {
+  // Once the deadline has passed, nobody needs the data. Loading it would only evict other blocks.
+  if (limits.passed() || !limits.waits || !blocks_.table.any_demoted(keys, space, run))
+    return Leases(blocks_.table);
+  return lease_in_dram(keys, space, run, limits, on_read);
+}
+
+Promoter::Leases Promoter::lease_in_dram(KeySpan keys, const Namespace& space, bool run,
+                                         const CallLimits& limits, const OnRead& on_read) {
   BlockTable& table = blocks_.table;
   Leases leases(table);
-  // Once the deadline has passed, nobody needs the data. Loading it would only evict other blocks.
-  if (limits.passed() || !limits.waits || !table.any_demoted(keys, space, run)) return leases;
   const uint64_t batch = blocks_.clock.next(monotonic_now());
   std::vector<Promotion> promotions;
   // Holds the indexes of the keys that other threads are already promoting.

@@ -43,6 +43,9 @@ class Promoter {
   // true), it stops at the first missing block.
   Leases promote(KeySpan keys, const Namespace& space, bool run, const CallLimits& limits,
                  const OnRead& on_read = {});
+  // Works like promote(), but leases the blocks even if none has to be loaded from the SSD.
+  Leases lease_in_dram(KeySpan keys, const Namespace& space, bool run, const CallLimits& limits,
+                       const OnRead& on_read = {});
   // Reads blocks from the SSD without promoting them, and passes those that arrive intact to `take`.
   using Take = std::function<void(size_t block, std::span<const uint8_t> bytes, Checksums parts)>;
   void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take);

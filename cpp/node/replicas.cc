@@ -171,7 +171,9 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, wire::CopyR
                   copy_epoch,   pins};
   const auto bounded = [](Nanos age) { return std::clamp<Nanos>(age, 0, -kLongAgo); };
   copy.put_time = {asked_at - bounded(block.put_age_max), answered_at - bounded(block.put_age_min)};
-  const Status status = table_.commit(std::move(copy), Origin::kCopy);
+  BlockTable::Lease lease(table_);
+  const Status status =
+      table_.commit(std::move(copy), Origin::kCopy, pins || block.soft_ttl > 0 ? &lease : nullptr);
   num_reserved_.fetch_sub(1);
   if (status == Status::kOk && !hot && block.soft_ttl > 0)
     table_.pin_softly(block.key, *space, later(asked_at, block.soft_ttl), true);

@@ -286,7 +286,7 @@ void SsdTier::restore_pins() {
       const KeySpan some = left.first(std::min(left.size(), kPinsAtOnce));
       left = left.subspan(some.size());
       const CallLimits limits{later(monotonic_now(), kJournalTimeout), &stopping_};
-      const auto promoted = promoter_->promote(some, *space, false, limits);
+      const auto leases = promoter_->lease_in_dram(some, *space, false, limits);
       for (const BlockKey& key : some) lost += blocks_->table.keep(key, *space, true, true) ? 0 : 1;
     }
   }

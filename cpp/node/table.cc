@@ -31,10 +31,10 @@ BlockTable::BlockTable(Pool& pool, const Stripes& stripes, NamespaceRegistry& na
       tombstones_(tombstones),
       uses_(uses) {}
 
-Status BlockTable::commit(Committing block, Origin origin) {
+Status BlockTable::commit(Committing block, Origin origin, Lease* lease) {
   Status status;
   try {
-    status = insert(block, origin);
+    status = insert(block, origin, lease);
   } catch (const std::bad_alloc&) {
     status = Status::kOutOfSpace;  // There is no memory for an entry.
   }
@@ -42,7 +42,7 @@ Status BlockTable::commit(Committing block, Origin origin) {
   return status;
 }
 
-Status BlockTable::restore_kept(Committing block, EntryRef* lease) {
+Status BlockTable::restore_kept(Committing block, Lease* lease) {
   try {
     return insert(block, Origin::kRestart, lease);
   } catch (const std::bad_alloc&) {
@@ -50,21 +50,25 @@ Status BlockTable::restore_kept(Committing block, EntryRef* lease) {
   }
 }
 
-Status BlockTable::insert(Committing& block, Origin origin, EntryRef* leased) {
+Status BlockTable::insert(Committing& block, Origin origin, Lease* leased) {
   const BlockName name = stripes_.name(block.key, *block.space);
   const LockedStripe stripe = stripes_.lock(name.hash);
   if (origin != Origin::kCopy) block.put_at = std::max(block.put_at, block.stamp >> kDepthBits);
-  if (const Status status = admit(stripe, name, block, origin); status != Status::kOk)
+  const auto lease_if_asked = [&](uint32_t id) {
+    if (leased == nullptr || id == kNotHere) return;
+    lease(stripe, id);
+    leased->entry = stripe->ref(id);
+  };
+  if (const Status status = admit(stripe, name, block, origin); status != Status::kOk) {
+    if (status == Status::kExists) lease_if_asked(stripe->find_any_version(name));
     return status;
+  }
   if (!block.text.empty() && clock_.timed() && (origin == Origin::kPut || origin == Origin::kCopy))
     note_arrival(stripe, name, block, origin == Origin::kPut);
   const uint32_t id = add_entry(stripe, name, block, origin);
   slot_bytes_.fetch_add(stripe->slot_bytes(id), std::memory_order_relaxed);
   count_arrival(block, origin);
-  if (leased != nullptr) {
-    lease(stripe, id);
-    *leased = stripe->ref(id);
-  }
+  lease_if_asked(id);
   return Status::kOk;
 }
 

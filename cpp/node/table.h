@@ -87,15 +87,29 @@ class BlockTable {
              TierIndex& tier_index, ChangeLog& log, PerStripe<Tombstones>& tombstones,
              UseLog& uses);
 
+  // This scope guard releases the lease that commit() or restore_kept() has put into it.
+  struct Lease {
+    explicit Lease(BlockTable& of) : table(of) {}
+    Lease(const Lease&) = delete;
+    Lease& operator=(const Lease&) = delete;
+    ~Lease() {
+      if (entry != kNoEntry) table.release(entry);
+    }
+    BlockTable& table;
+    EntryRef entry = kNoEntry;
+  };
+
   // Makes a written block visible to readers. On failure, frees the slot and returns the reason:
   //   - kExists: the node already holds the block.
   //   - kStale: the namespace was cleared during the write.
   //   - kMiss: the block was removed on its way from the SSD or another node.
   //   - kOutOfSpace: the table could not grow.
-  Status commit(Committing block, Origin origin);
-  // Commits a block that survived a restart in DRAM, and optionally leases it. Unlike commit(),
-  // this does not free the block's slot on failure.
-  Status restore_kept(Committing block, EntryRef* lease);
+  // `lease` receives a lease on the new block, or after kExists on the one that DRAM already holds.
+  // A caller that will pin the block needs it, because the block could be evicted before that.
+  Status commit(Committing block, Origin origin, Lease* lease = nullptr);
+  // Commits a block that survived a restart in DRAM. Unlike commit(), this does not free the
+  // block's slot on failure.
+  Status restore_kept(Committing block, Lease* lease);
   void abort(SlotId slot) { pool_.free(slot); }
 
   TierKind tier_of(const BlockName& name) const;
@@ -226,7 +240,7 @@ class BlockTable {
   bool evicting() const { return evicting_.load(); }
 
  private:
-  Status insert(Committing& block, Origin origin, EntryRef* leased = nullptr);
+  Status insert(Committing& block, Origin origin, Lease* leased);
   Status admit(const LockedStripe& stripe, const BlockName& name, Committing& block, Origin origin);
   uint32_t add_entry(const LockedStripe& stripe, const BlockName& name, Committing& block,
                      Origin origin);

@@ -104,7 +104,7 @@ void WarmRestart::note_end_of_soft_pins(const Namespace& space) {
 }
 
 Status WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size,
-                               EntryRef* lease) {
+                               BlockTable::Lease* lease) {
   if (block.name_space >= namespaces_.size()) return Status::kMiss;
   const auto& [space, known] = namespaces_[block.name_space];
   if (space == nullptr) return Status::kMiss;
@@ -159,13 +159,18 @@ void WarmRestart::settle_lane(const Lane& lane, bool commits) {
   for (auto [cursor, slot] : lane) {
     const auto held = holds_.find(slot);
     Status status = Status::kMiss;
+    BlockTable::Lease lease(blocks_.table);
     try {
       if (commits && cursor.next(&block)) {
         if (std::exchange(part_bytes, block.part_bytes) != block.part_bytes || !part_size)
           part_size = blocks_.namespaces.part_size(part_bytes);
-        EntryRef* const lease = held == holds_.end() ? nullptr : &held->second.lease;
-        if (part_size) status = commit_one(block, slot, *part_size, lease);
+        const bool needs_lease = held != holds_.end() ||
+                                 (block.flags & ManifestBlock::kKept) != 0 ||
+                                 soft_deadlines_.contains(block.place.extents.front().offset);
+        if (part_size) status = commit_one(block, slot, *part_size, needs_lease ? &lease : nullptr);
       }
+      if (status == Status::kOk && held != holds_.end())
+        held->second.lease = std::exchange(lease.entry, kNoEntry);
       // A block that was put again while the pool waited for a master takes over the old pins.
       const bool is_held = status == Status::kOk || status == Status::kExists;
       if (is_held && (block.flags & ManifestBlock::kKept) != 0) {

@@ -75,7 +75,8 @@ class WarmRestart {
   // REQUIRES: settle() holds mutex_ during this method and the next three.
   bool distribute_batch(std::span<Lane> lanes);
   void settle_lane(const Lane& lane, bool commits);
-  Status commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size, EntryRef* lease);
+  Status commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size,
+                    BlockTable::Lease* lease);
   void restore_soft_pin(const ManifestBlock& block);
 
   Segment& segment_;

@@ -1,7 +1,10 @@
 """Tests that pins last: repairs and drains restore a kept pin, and an unpin is applied once."""
 
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
+import numpy as np
 import pytest
 from barrier import barrier
 from nodes import NodeProcess, until
@@ -185,6 +188,43 @@ def test_a_warm_restart_of_a_full_node_with_an_ssd_warns_of_no_lost_pin(cluster)
         assert pinned_at(cluster, node) == 14 * CHAIN_BLOCKS
     assert node.stop() == 0
     assert "pins from before the restart are lost" not in node.log()
+
+
+def test_puts_during_a_warm_restart_evict_no_block_that_is_about_to_get_its_pin(cluster):
+    node = cluster.node("a", kept=True, pin_fraction=1.0)
+    blocks = np.zeros((3500, 4096), np.uint8)
+    random = np.random.default_rng(0)
+
+    def new_keys(count):
+        return random.integers(0, 256, (count, 32), np.uint8)
+
+    def direct(model):  # A node without a master takes no tenant's token.
+        return cluster.store(node.address, model, block_bytes=4096, token=SECRET)
+
+    def write(store, ends):  # The restored blocks are older than these, so they would go first.
+        while not ends.is_set():
+            store.put(new_keys(256), blocks[:256], chain=False)
+
+    with direct("pinned") as store:
+        assert store.put(keys := new_keys(len(blocks)), blocks, chain=False).ok
+        assert store.pin(keys, keep=True) == len(keys)
+    for _ in range(3):
+        assert node.stop() == 0
+        cluster.masters[0].kill()  # The kept pool stays hidden until a master is back.
+        node.start()
+        ends = threading.Event()
+        with direct("passing") as store, ThreadPoolExecutor(2) as pool:
+            writers = [pool.submit(write, store, ends) for _ in range(2)]
+            try:
+                until(lambda: store.usage().evictions)
+                cluster.masters[0].start()
+                cluster.wait_for(node)
+            finally:
+                ends.set()
+            for writer in writers:
+                writer.result()
+            store.clear()  # A hidden pool that is full would leave the next puts no room.
+        assert pinned_at(cluster, node) == len(keys)
 
 
 def test_ending_timed_pins_names_a_node_that_the_master_has_not_heard(cluster):
