@@ -57,27 +57,39 @@ std::vector<Confirmation> confirm_holders(ClusterMap& map, KeySpan keys, Deadlin
 // ReplicationProgress counts the finished keys after each look at their holders, and says which
 // keys to order again. While its index lists a former holder, the master skips a key or chooses a
 // source that lacks it. So a key is due again when all its listed holders confirm it. A source may
-// also fail, so all unfinished keys are due after a stall, which doubles each time. A key that
-// has finished once is never due again, because a full destination would evict others for it.
+// also fail, so all unfinished keys are due after a stall, which doubles each time.
+//
+// A copy that has arrived can be lost again, because its node has crashed or is too small for all
+// the blocks. Such keys get one second round, after a stall. Later losses are final, because a small
+// node would evict one part of the blocks for the other without end.
 class ReplicationProgress {
  public:
   explicit ReplicationProgress(KeySpan keys)
-      : keys_(keys), is_in_doubt_(keys.size()), has_finished_(keys.size()) {}
+      : keys_(keys), is_in_doubt_(keys.size()), stages_(keys.size()) {}
 
   std::vector<BlockKey> update(const std::vector<Confirmation>& answers, const auto& is_done) {
     const Nanos now = monotonic_now();
     const bool stalls = now - moved_at_ > stall_;
     std::vector<BlockKey> due;
+    const bool retries_losses = !had_second_round_;
     done_ = coming_ = 0;
     for (size_t i = 0; i < keys_.size(); ++i) {
       const auto& [holders, has_denial, is_uncertain] = answers[i];
       const bool done = !holders.empty() && is_done(holders);
-      const bool comes = !done && (is_uncertain || !holders.empty());
+      Stage& stage = stages_[i];
+      if (done && stage == Stage::kMissing) stage = Stage::kArrived;
+      if (!done && stage == Stage::kHeldBefore) stage = Stage::kMissing;
+      const bool is_lost = !done && !is_uncertain && stage == Stage::kArrived;
+      if (is_lost && retries_losses && stalls) {
+        stage = Stage::kMissing;
+        had_second_round_ = true;
+      }
+      const bool comes =
+          !done && (is_uncertain || !holders.empty()) && (!is_lost || retries_losses);
       const bool doubts = !done && (has_denial || is_uncertain);
       done_ += done ? 1 : 0;
       coming_ += comes ? 1 : 0;
-      if (done) has_finished_[i] = true;
-      if (comes && !has_finished_[i] && (stalls || (is_in_doubt_[i] && !doubts)))
+      if (comes && stage == Stage::kMissing && (stalls || (is_in_doubt_[i] && !doubts)))
         due.push_back(keys_[i]);
       is_in_doubt_[i] = doubts;
     }
@@ -91,8 +103,11 @@ class ReplicationProgress {
   bool doubts_index() const { return std::ranges::count(is_in_doubt_, true) > 0; }
 
  private:
+  enum class Stage : uint8_t { kHeldBefore, kMissing, kArrived };
   const KeySpan keys_;
-  std::vector<bool> is_in_doubt_, has_finished_;
+  std::vector<bool> is_in_doubt_;
+  std::vector<Stage> stages_;
+  bool had_second_round_ = false;
   size_t done_ = 0, done_max_ = 0, coming_ = 0;
   Nanos moved_at_ = monotonic_now(), stall_ = timing.cluster.replicate_stall;
 };

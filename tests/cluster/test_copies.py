@@ -411,6 +411,34 @@ def test_replicate_does_not_keep_refilling_a_small_destination(pool, set_timing)
     assert pool.copied("request") < 32 * MIB
 
 
+@pytest.mark.slow
+def test_replicate_copies_a_prefix_again_that_its_own_copies_have_evicted(pool):
+    source, full = pool.node("a", 32), pool.node("b", 16, policy="lru")
+    direct, store = pool.store(full.address), pool.store()
+    assert direct.put(keys_of(direct, 0, 32), bytes_of(0, 64)[:32]).ok
+    for chain in range(1, 14):
+        put(direct, chain)
+    put(other := pool.store(source.address), 0, 64)
+    pool.barrier(direct, other)
+    assert store.replicate(keys_of(store, 0, 64), node=full.address, timeout=60) == 64
+    assert read(direct, 0, 64) == 64
+
+
+@pytest.mark.slow
+def test_replicate_outlasts_a_crash_of_its_destination(pool):
+    source, destination = (pool.node(host, 32, copy_rate="4MiB") for host in "ab")
+    put(other := pool.store(source.address), 0, 192)
+    direct, store = pool.store(destination.address), pool.store()
+    keys = keys_of(store, 0, 192)
+    pool.barrier(other)
+    with ThreadPoolExecutor(1) as thread:
+        copied = thread.submit(store.replicate, keys, node=destination.address, timeout=60)
+        until(lambda: direct.exists(keys).sum() >= 48)
+        destination.kill()
+        destination.start()
+        assert copied.result() == len(keys)
+
+
 def test_routers_replicate_by_grpc(pool):
     first, second = pool.node("a"), pool.node("b")
     store = pool.store()
