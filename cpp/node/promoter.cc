@@ -36,6 +36,7 @@ struct Promoter::Promotion {
   BlockName name;
   TierBlock block;
   Stamp stamp = 0;
+  bool restores_pin = false;
   // `slot` is the DRAM space that this block is loaded into. It is set from the start of the SSD
   // read until the block is committed.
   Pool::Taken slot{};
@@ -60,11 +61,12 @@ Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool ru
   // Once the deadline has passed, nobody needs the data. Loading it would only evict other blocks.
   if (limits.passed() || !limits.waits || !blocks_.table.any_demoted(keys, space, run))
     return Leases(blocks_.table);
-  return lease_in_dram(keys, space, run, limits, on_read);
+  return load(keys, space, run, limits, on_read, false);
 }
 
-Promoter::Leases Promoter::lease_in_dram(KeySpan keys, const Namespace& space, bool run,
-                                         const CallLimits& limits, const OnRead& on_read) {
+Promoter::Leases Promoter::load(KeySpan keys, const Namespace& space, bool run,
+                                const CallLimits& limits, const OnRead& on_read,
+                                bool restores_pins) {
   BlockTable& table = blocks_.table;
   Leases leases(table);
   const uint64_t batch = blocks_.clock.next(monotonic_now());
@@ -81,7 +83,8 @@ Promoter::Leases Promoter::lease_in_dram(KeySpan keys, const Namespace& space, b
       leases.entries.push_back(here->entry);
     } else if (auto block = blocks_.tier_index.use_demoted(name, stamp)) {
       bytes += block->record.length;
-      promotions.push_back({i, leases.entries.size(), name, std::move(*block), stamp});
+      promotions.push_back(
+          {i, leases.entries.size(), name, std::move(*block), stamp, restores_pins});
     } else if (table.holds(keys[i], space)) {
       elsewhere.push_back(i);
     } else if (run) {
@@ -161,7 +164,8 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
   };
   const auto take = [&](size_t i, TierReader::Result result, std::span<const uint8_t> bytes) {
     Promotion& one = *claimed[i];
-    const auto here = verify_and_commit(one, result, bytes)
+    BlockTable::Lease until_leased(blocks_.table);
+    const auto here = verify_and_commit(one, result, bytes, &until_leased)
                           ? blocks_.table.lease(one.name, one.stamp, false)
                           : std::nullopt;
     if (here) leases->promoted.push_back(here->entry);
@@ -174,7 +178,7 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
 
 // Verifies and commits a block read from the SSD. Returns whether the block is now in DRAM.
 bool Promoter::verify_and_commit(Promotion& one, TierReader::Result result,
-                                 std::span<const uint8_t> bytes) {
+                                 std::span<const uint8_t> bytes, BlockTable::Lease* lease) {
   if (result == TierReader::Result::kMissed) return false;
   std::optional<Checksums> parts;
   try {
@@ -188,7 +192,7 @@ bool Promoter::verify_and_commit(Promotion& one, TierReader::Result result,
     return false;
   }
   blocks_.tier_index.tier()->note_checksum(one.block.ref, true);
-  const bool committed = commit(one, std::move(*parts));
+  const bool committed = commit(one, std::move(*parts), lease);
   one.slot.slot = kNoSlot;
   return committed;
 }
@@ -220,10 +224,11 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
                          Leases* leases) {
   while (true) {
     const bool over = limits.passed() || limits.stopped();
-    const bool overdue = demotion_is_overdue(began, limits.deadline);
+    const bool overdue = promotion->restores_pin || demotion_is_overdue(began, limits.deadline);
     const uint64_t catch_ups = blocks_.tier_index.status().catch_ups;
-    auto slot = blocks_.evictor.take_slot(nullptr, promotion->block.record.length,
-                                          {promotion->stamp, overdue});
+    auto slot =
+        blocks_.evictor.take_slot(nullptr, promotion->block.record.length,
+                                  {promotion->restores_pin ? kNoStamp : promotion->stamp, overdue});
     if (slot) promotion->slot = std::move(*slot);
     if (slot || over) return slot.has_value();
     const TierIndex& tier = blocks_.tier_index;
@@ -242,14 +247,14 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
 }
 
 // Returns whether the block is now in DRAM. If not, its slot has been freed.
-bool Promoter::commit(const Promotion& one, Checksums parts) {
+bool Promoter::commit(const Promotion& one, Checksums parts, BlockTable::Lease* lease) {
   const BlockRecord& record = one.block.record;
   try {
     if (const auto part_size = blocks_.namespaces.part_size(record.part_bytes)) {
       const Status status = blocks_.table.commit(
           {record.key, &one.name.space, record.version, one.slot.slot, record.length, one.stamp,
            std::move(parts), record.text, *part_size, one.block.ref, record.replicas},
-          Origin::kPromotion);
+          Origin::kPromotion, lease);
       return status == Status::kOk || status == Status::kExists;
     }
     blocks_.table.abort(one.slot.slot);

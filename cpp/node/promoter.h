@@ -43,9 +43,12 @@ class Promoter {
   // true), it stops at the first missing block.
   Leases promote(KeySpan keys, const Namespace& space, bool run, const CallLimits& limits,
                  const OnRead& on_read = {});
-  // Works like promote(), but leases the blocks even if none has to be loaded from the SSD.
-  Leases lease_in_dram(KeySpan keys, const Namespace& space, bool run, const CallLimits& limits,
-                       const OnRead& on_read = {});
+  // Loads blocks whose pins are about to be restored, and leases them even if all are in DRAM
+  // already. It evicts unpinned blocks of any age, and does not wait for the SSD to take those,
+  // because the caller is the thread that frees the SSD's space.
+  Leases promote_pinned(KeySpan keys, const Namespace& space, const CallLimits& limits) {
+    return load(keys, space, false, limits, {}, true);
+  }
   // Reads blocks from the SSD without promoting them, and passes those that arrive intact to `take`.
   using Take = std::function<void(size_t block, std::span<const uint8_t> bytes, Checksums parts)>;
   void read(std::span<const TierBlock> blocks, Nanos deadline, const Take& take);
@@ -53,12 +56,14 @@ class Promoter {
  private:
   struct Promotion;
   struct Claims;
+  Leases load(KeySpan keys, const Namespace& space, bool run, const CallLimits& limits,
+              const OnRead& on_read, bool restores_pins);
   void promote_claimed(std::vector<Promotion>& promotions, const CallLimits& limits,
                        const OnRead& on_read, Leases* leases);
   bool take_slot(Promotion* promotion, Nanos began, const CallLimits& limits, Leases* leases);
   bool verify_and_commit(Promotion& promotion, TierReader::Result result,
-                         std::span<const uint8_t> bytes);
-  bool commit(const Promotion& promotion, Checksums parts);
+                         std::span<const uint8_t> bytes, BlockTable::Lease* lease);
+  bool commit(const Promotion& promotion, Checksums parts, BlockTable::Lease* lease);
   void drop_damaged(const TierBlock& block, TierReader::Result result);
   bool claim(const BlockName& name);
   void unclaim(Promotion& promotion);

@@ -175,7 +175,7 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
           wake();
           const bool released = start_.load() == Start::kReleased;
           try {
-            restore_pins();
+            if (!restore_pins()) return;
             const Stamp in_use_since =
                 make_stamp(BatchClock::at(monotonic_now(), kQuotaEvictionMinAge), 0);
             while (const auto leaving = disks_->leaving(index.over_quota(), in_use_since)) {
@@ -263,11 +263,12 @@ void SsdTier::end_restore(Blocks& blocks, Promoter& promoter) {
 }
 
 // Restores the pins saved at shutdown, by loading their blocks into DRAM and pinning them. The
-// saved pins are then erased from the journal, so that they are restored only once.
-void SsdTier::restore_pins() {
+// saved pins are then erased from the journal, so that they are restored only once. Returns false
+// if a shutdown has left too little time. The journal then keeps the pins for the next process.
+bool SsdTier::restore_pins() {
   constexpr size_t kPinsAtOnce = 64;
   const std::lock_guard lock(pins_mutex_);
-  if (pins_.empty() || blocks_ == nullptr || !disks_->on()) return;
+  if (pins_.empty() || blocks_ == nullptr || !disks_->on()) return !is_cut_short_;
   std::map<const Namespace*, std::vector<BlockKey>> by_space;
   std::vector<TierRef> restored;
   std::erase_if(pins_, [&](TierRef ref) {
@@ -282,18 +283,22 @@ void SsdTier::restore_pins() {
   uint64_t lost = 0;
   for (const auto& [space, keys] : by_space) {
     for (KeySpan left = keys; !left.empty();) {
-      if (stopping_.load()) return;
       const KeySpan some = left.first(std::min(left.size(), kPinsAtOnce));
       left = left.subspan(some.size());
       const CallLimits limits{later(monotonic_now(), kJournalTimeout), &stopping_};
-      const auto leases = promoter_->lease_in_dram(some, *space, false, limits);
+      const auto leases = promoter_->promote_pinned(some, *space, limits);
       for (const BlockKey& key : some) lost += blocks_->table.keep(key, *space, true, true) ? 0 : 1;
+      if (stopping_.load() || monotonic_now() >= save_deadline_.load()) {
+        is_cut_short_ = true;
+        return false;
+      }
     }
   }
   if (warns) warn_of_unrestored_pins(lost);
   for (const TierRef ref : restored) disk_of(ref).set_kept(to_disk(ref), false);
   for (size_t disk = 0; !restored.empty() && disk < disks_->size(); ++disk)
     disks_->disk(disk).journal_changed_metadata();
+  return !is_cut_short_;
 }
 
 uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
@@ -301,7 +306,8 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
   if (stopping_.load()) return 0;
   // restore_pins() erases pins from the journal. Run it now, so that it cannot later erase the pins
   // that we are about to save.
-  restore_pins();
+  save_deadline_.store(deadline);
+  const bool has_all_pins = restore_pins();
   // Switch the SSD to LRU eviction. The code below relies on the oldest blocks being evicted first.
   disks_->end_plans();
   // Blocks with a persistent pin are treated as the newest, so that the SSD evicts them last.
@@ -348,7 +354,7 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
       });
     });
   };
-  for_each_block(false, [&](std::optional<TierRef> copy, bool kept) {
+  for_each_block(!has_all_pins, [&](std::optional<TierRef> copy, bool kept) {
     if (copy) disk_of(*copy).set_kept(to_disk(*copy), kept);
   });
   disks_->finish(deadline);

@@ -74,7 +74,7 @@ class SsdTier final : public Tier {
   Regions& disk_of(TierRef ref) const;
   void evict(TierIndex& index, const Regions::Leaving& leaving);
   Regions::Know indexer(Blocks& blocks);
-  void restore_pins();
+  bool restore_pins();
   void stop_thread();
 
   const std::unique_ptr<Disks> disks_;
@@ -83,9 +83,11 @@ class SsdTier final : public Tier {
   JournalTable labels_;
   Nanos previous_start_ = 0;
   std::mutex save_mutex_;
-  std::mutex pins_mutex_;  // Guards pins_, blocks_ and promoter_.
+  std::mutex pins_mutex_;  // Guards pins_, is_cut_short_, blocks_ and promoter_.
   // Lists the blocks that were pinned at the last shutdown and still need to be pinned again.
   std::vector<TierRef> pins_;
+  bool is_cut_short_ = false;  // A shutdown has ended the restore of pins.
+  std::atomic<Nanos> save_deadline_{kNever};
   // These two pointers are null until end_restore() runs.
   Blocks* blocks_ = nullptr;
   Promoter* promoter_ = nullptr;

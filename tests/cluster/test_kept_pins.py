@@ -190,41 +190,56 @@ def test_a_warm_restart_of_a_full_node_with_an_ssd_warns_of_no_lost_pin(cluster)
     assert "pins from before the restart are lost" not in node.log()
 
 
-def test_puts_during_a_warm_restart_evict_no_block_that_is_about_to_get_its_pin(cluster):
-    node = cluster.node("a", kept=True, pin_fraction=1.0)
-    blocks = np.zeros((3500, 4096), np.uint8)
-    random = np.random.default_rng(0)
+SMALL_BLOCKS = np.zeros((3500, 4096), np.uint8)
 
-    def new_keys(count):
-        return random.integers(0, 256, (count, 32), np.uint8)
 
-    def direct(model):  # A node without a master takes no tenant's token.
-        return cluster.store(node.address, model, block_bytes=4096, token=SECRET)
+def small_store(cluster, node, model):  # A node without a master takes no tenant's token.
+    return cluster.store(node.address, model, block_bytes=4096, token=SECRET)
 
-    def write(store, ends):  # The restored blocks are older than these, so they would go first.
+
+def put_small(store, count):
+    keys = np.random.default_rng().integers(0, 256, (count, 32), np.uint8)
+    return keys, store.put(keys, SMALL_BLOCKS[:count], chain=False)
+
+
+def pin_small(cluster, node, count):
+    with small_store(cluster, node, "pinned") as store:
+        keys, result = put_small(store, count)
+        assert result.ok
+        assert store.pin(keys, keep=True) == count
+
+
+def restart_under_puts(cluster, node):
+    """Restarts the node without a master, and lets it restore its pins while puts fill its DRAM."""
+    assert node.stop() == 0
+    cluster.masters[0].kill()
+    node.start()
+    ends = threading.Event()
+
+    def write():
         while not ends.is_set():
-            store.put(new_keys(256), blocks[:256], chain=False)
+            put_small(store, 128)
 
-    with direct("pinned") as store:
-        assert store.put(keys := new_keys(len(blocks)), blocks, chain=False).ok
-        assert store.pin(keys, keep=True) == len(keys)
+    with small_store(cluster, node, "passing") as store, ThreadPoolExecutor(2) as pool:
+        writers = [pool.submit(write) for _ in range(2)]
+        try:
+            until(lambda: store.usage().evictions)
+            cluster.masters[0].start()
+            cluster.wait_for(node)
+        finally:
+            ends.set()
+        for writer in writers:
+            writer.result()
+        store.clear()  # A kept pool that is full would leave the next restart's puts no room.
+
+
+@pytest.mark.parametrize("way", ["ssd", "kept"])
+def test_puts_during_a_restart_cost_no_pin(cluster, way):
+    node = cluster.node("a", pin_fraction=1.0, **{way: True})
+    pin_small(cluster, node, len(SMALL_BLOCKS))
     for _ in range(3):
-        assert node.stop() == 0
-        cluster.masters[0].kill()  # The kept pool stays hidden until a master is back.
-        node.start()
-        ends = threading.Event()
-        with direct("passing") as store, ThreadPoolExecutor(2) as pool:
-            writers = [pool.submit(write, store, ends) for _ in range(2)]
-            try:
-                until(lambda: store.usage().evictions)
-                cluster.masters[0].start()
-                cluster.wait_for(node)
-            finally:
-                ends.set()
-            for writer in writers:
-                writer.result()
-            store.clear()  # A hidden pool that is full would leave the next puts no room.
-        assert pinned_at(cluster, node) == len(keys)
+        restart_under_puts(cluster, node)
+        assert pinned_at(cluster, node) == len(SMALL_BLOCKS)
 
 
 def test_ending_timed_pins_names_a_node_that_the_master_has_not_heard(cluster):

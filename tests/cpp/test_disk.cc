@@ -455,6 +455,54 @@ TEST_CASE("a journal brings back what was there, and not what went") {
   CHECK(tiers.count(0, 200) == 0);
 }
 
+TEST_CASE("a shutdown ends a slow restore of pins, and the next process restores them all") {
+  constexpr uint32_t kPins = 400;
+  const DiskFolder folder;
+  JournalTable table;
+  const auto count_pins = [](Tiers& tiers) {
+    return std::ranges::count_if(keys_of(0, kPins), [&](const BlockKey& key) {
+      return tiers.node->blocks().table.is_kept(key, tiers.store->session().space());
+    });
+  };
+  const auto start_journal = [&](Tiers& tiers) {
+    return std::jthread([&table, ssd = tiers.node->ssd()](const std::stop_token& stop) {
+      while (!stop.stop_requested()) keep_journal(*ssd, table);
+    });
+  };
+  {
+    Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
+    tiers.length = 4096;
+    tiers.restore(table);
+    const std::jthread journal = start_journal(tiers);
+    for (uint32_t number = 0; number < kPins; ++number) REQUIRE(tiers.put(number) == Status::kOk);
+    REQUIRE(tiers.store->apply(KeyOperation::kKeep, keys_of(0, kPins)) == kPins);
+    tiers.save();
+  }
+  {
+    std::atomic<bool> delays_a_read{false}, stops{false};
+    const auto faults = std::make_shared<DiskFaults>();
+    faults->on_request = [&](const DiskRequest& request) {
+      if (request.write || !delays_a_read.exchange(false)) return;
+      wait_until([&] { return stops.load(); });
+      std::this_thread::sleep_for(std::chrono::seconds(1));
+    };
+    Tiers tiers(open_disks(folder, kDiskBytes, false, std::make_unique<FaultyQueue>(faults), true));
+    SsdTier& tier = *tiers.node->ssd_tier();
+    tier.hold_back();
+    REQUIRE(tiers.restore(table) == Disks::Restored::kKept);
+    const std::jthread journal = start_journal(tiers);
+    delays_a_read = true;
+    tier.release();
+    stops = true;
+    tier.save(tiers.node->blocks(), false, monotonic_now());
+    CHECK(count_pins(tiers) < kPins);
+    tiers.node->ssd()->wait_journaled(monotonic_now() + 10'000 * kMillisecond);
+  }
+  Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
+  REQUIRE(tiers.restore(table) == Disks::Restored::kKept);
+  CHECK(wait_until([&] { return count_pins(tiers) == kPins; }));
+}
+
 TEST_CASE("a block that is removed after its compaction has failed stays removed") {
   constexpr uint32_t kSmall = 240;
   const DiskFolder folder;
