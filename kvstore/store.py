@@ -640,7 +640,8 @@ class Store:
     def replicate(self, keys: KeysLike, *, node: str = "", timeout: float | None = None) -> int:
         """Copies blocks to other nodes, and returns how many blocks are replicated as requested.
 
-        A replica counts only if its node confirms it to this client within the timeout.
+        A replica counts only if its node confirms it to this client within the timeout. If the
+        destination loses copies, they are repeated once. Further losses end the call early.
 
         node: the address of the node to copy to. By default, the store chooses enough nodes to
             satisfy its `replicas` option.

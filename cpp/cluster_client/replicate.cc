@@ -79,7 +79,7 @@ class ReplicationProgress {
       Stage& stage = stages_[i];
       if (done && stage == Stage::kMissing) stage = Stage::kArrived;
       if (!done && stage == Stage::kHeldBefore) stage = Stage::kMissing;
-      const bool is_lost = !done && !is_uncertain && stage == Stage::kArrived;
+      const bool is_lost = !done && !is_uncertain && !holders.empty() && stage == Stage::kArrived;
       if (is_lost && retries_losses && stalls) {
         stage = Stage::kMissing;
         had_second_round_ = true;
