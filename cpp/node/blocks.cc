@@ -82,6 +82,7 @@ Status Blocks::reserve(const BlockKey& key, const Namespace& space, uint32_t ver
 
 void Blocks::reserve_free(KeySpan keys, std::span<const uint64_t> lengths, const Namespace& space,
                           GrantBatch* grants) {
+  if (pins_lack_room.load(std::memory_order_relaxed)) return;
   const Tenant* const tenant = space.tenant.load();
   if (grants->version != space.version.load() || (tenant != nullptr && tenant->dram.has_quota()))
     return;

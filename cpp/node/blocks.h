@@ -68,6 +68,8 @@ class Blocks {
   TimedPins timed_pins{table};
   // True while a kept pool's blocks are still hidden (warm_restart.h).
   std::atomic<bool> awaits_kept_pool{false};
+  // While this is set, new puts get no slots, because pins from before a restart wait for room.
+  std::atomic<bool> pins_lack_room{false};
   RegisteredPrefixes chains;
   Evictor evictor;
   Replicas replicas;

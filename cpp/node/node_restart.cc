@@ -23,6 +23,7 @@ void Node::restore_kept() {
                               std::to_string(warm_restart_.drop()) + " blocks are dropped");
   }
   if (!blocks_.clock.timed()) serve_kept_blocks();
+  if (ssd_tier() != nullptr) ssd_tier()->restore_pins();
   if (warm_restart_.held_bytes() > 0)
     warm_restart_thread_ = std::thread([this] { free_holds_in_background(); });
 }
@@ -34,6 +35,7 @@ void Node::serve_kept_blocks() {
   add_notice("info", "the kept pool serves " +
                          std::to_string(blocks_.table.counters().restored_from_pool.load()) +
                          " of its " + std::to_string(offered) + " blocks");
+  if (ssd() != nullptr) ssd()->want_work();  // The SSD's pins have waited for the pool.
   room_freed();
 }
 

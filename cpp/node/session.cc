@@ -236,10 +236,16 @@ bool Session::reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwrit
 }
 
 bool Session::grant_items(GrantBatch& batch, bool chain, bool unwritten) {
+  // While pins wait for room, only puts that already have slots go on, so that those are released.
+  // They must not wait for the SSD either, because its thread is busy with the pins.
+  const bool pins_lack_room = blocks_.pins_lack_room.load(std::memory_order_relaxed);
+  const bool is_held_back = pins_lack_room && batch.num_granted() == 0;
+  unwritten |= pins_lack_room;
   bool any = false;
   for (size_t i = 0; i < batch.items.size(); ++i) {
     if (batch.statuses[i] != Status::kOutOfSpace) continue;
     GrantBatch::Item& item = batch.items[i];
+    if (is_held_back && !blocks_.table.holds(item.key, space_)) break;
     const Stamp limit = item.stamp >> kDepthBits << kDepthBits;
     batch.statuses[i] = blocks_.reserve(item.key, space_, batch.version, item.length, item.stamp,
                                         {limit, unwritten}, &item.taken);

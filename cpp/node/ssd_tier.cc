@@ -6,6 +6,8 @@ namespace {
 // The tier's background thread wakes at least this often.
 constexpr Nanos kMaintenanceInterval = 1'000 * kMillisecond;
 constexpr Nanos kPackTimeout = 2'000 * kMillisecond;
+// A restore of pins waits this long for puts in flight to leave room in DRAM.
+constexpr Nanos kPinRoomWait = 2'000 * kMillisecond;
 // Quota enforcement does not evict a block for this long after an access, because a slow get may
 // still be reading the block.
 constexpr Nanos kQuotaEvictionMinAge = 5'000 * kMillisecond;
@@ -173,9 +175,11 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
           disks_->wait_for_work(later(monotonic_now(), kMaintenanceInterval));
           if (stopping_.load()) return;
           wake();
-          const bool released = start_.load() == Start::kReleased;
+          bool serves = start_.load() == Start::kReleased;
           try {
-            if (!restore_pins()) return;
+            const PinRestore pins = restore_pins();
+            if (pins == PinRestore::kCutShort) return;
+            serves &= pins == PinRestore::kDone;
             const Stamp in_use_since =
                 make_stamp(BatchClock::at(monotonic_now(), kQuotaEvictionMinAge), 0);
             while (const auto leaving = disks_->leaving(index.over_quota(), in_use_since)) {
@@ -191,7 +195,7 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
             const uint64_t failures_before = std::exchange(failures, disks_->failures());
             index.resync(failures > failures_before);
           }
-          if (released) start_.store(Start::kServing);
+          if (serves) start_.store(Start::kServing);
           freed();
         }
       });
@@ -262,13 +266,45 @@ void SsdTier::end_restore(Blocks& blocks, Promoter& promoter) {
   disks_->want_work();
 }
 
+bool SsdTier::must_end_restore() const {
+  return stopping_.load() || monotonic_now() >= save_deadline_.load();
+}
+
+// Loads blocks into DRAM and pins them, and returns how many stay unpinned. If puts in flight take
+// up the room, it holds back new puts and tries again. `*lacks_room_since` is 0 while blocks fit.
+// It carries over between calls, so that blocks which can never fit cause only one wait.
+uint64_t SsdTier::load_and_pin(KeySpan keys, const Namespace& space, Nanos* lacks_room_since) {
+  const auto clear = [](std::atomic<bool>* flag) { flag->store(false); };
+  const std::unique_ptr<std::atomic<bool>, decltype(clear)> holds_puts(&blocks_->pins_lack_room);
+  uint64_t lost = 0;
+  for (std::vector<BlockKey> left(keys.begin(), keys.end());;) {
+    const Nanos deadline = std::min(later(monotonic_now(), kJournalTimeout), save_deadline_.load());
+    const auto leases = promoter_->promote_pinned(left, space, {deadline, &stopping_});
+    const size_t settled = std::erase_if(left, [&](const BlockKey& key) {
+      if (blocks_->table.keep(key, space, true, true)) return true;
+      if (blocks_->table.tier_of(blocks_->stripes.name(key, space)) == TierKind::kDisk)
+        return false;
+      ++lost;
+      return true;
+    });
+    const Nanos now = monotonic_now();
+    if (settled > 0 || *lacks_room_since == 0) *lacks_room_since = left.empty() ? 0 : now;
+    if (left.empty() || must_end_restore() || now - *lacks_room_since > kPinRoomWait)
+      return lost + left.size();
+    holds_puts->store(true);
+    std::this_thread::sleep_for(std::chrono::milliseconds(1));
+  }
+}
+
 // Restores the pins saved at shutdown, by loading their blocks into DRAM and pinning them. The
-// saved pins are then erased from the journal, so that they are restored only once. Returns false
-// if a shutdown has left too little time. The journal then keeps the pins for the next process.
-bool SsdTier::restore_pins() {
+// saved pins are then erased from the journal, so that they are restored only once.
+SsdTier::PinRestore SsdTier::restore_pins() {
   constexpr size_t kPinsAtOnce = 64;
   const std::lock_guard lock(pins_mutex_);
-  if (pins_.empty() || blocks_ == nullptr || !disks_->on()) return !is_cut_short_;
+  if (is_cut_short_) return PinRestore::kCutShort;
+  if (pins_.empty() || blocks_ == nullptr || !disks_->on()) return PinRestore::kDone;
+  // A hidden kept pool leaves no room, and usually holds these blocks itself.
+  if (blocks_->awaits_kept_pool.load()) return PinRestore::kAwaitsKeptPool;
   std::map<const Namespace*, std::vector<BlockKey>> by_space;
   std::vector<TierRef> restored;
   std::erase_if(pins_, [&](TierRef ref) {
@@ -278,27 +314,22 @@ bool SsdTier::restore_pins() {
     restored.push_back(ref);
     return true;
   });
-  // A hidden kept pool leaves no room for these blocks. It restores their pins or warns by itself.
-  const bool warns = !blocks_->awaits_kept_pool.load();
   uint64_t lost = 0;
+  Nanos lacks_room_since = 0;
   for (const auto& [space, keys] : by_space) {
     for (KeySpan left = keys; !left.empty();) {
       const KeySpan some = left.first(std::min(left.size(), kPinsAtOnce));
       left = left.subspan(some.size());
-      const CallLimits limits{later(monotonic_now(), kJournalTimeout), &stopping_};
-      const auto leases = promoter_->promote_pinned(some, *space, limits);
-      for (const BlockKey& key : some) lost += blocks_->table.keep(key, *space, true, true) ? 0 : 1;
-      if (stopping_.load() || monotonic_now() >= save_deadline_.load()) {
-        is_cut_short_ = true;
-        return false;
-      }
+      lost += load_and_pin(some, *space, &lacks_room_since);
+      is_cut_short_ = must_end_restore();
+      if (is_cut_short_) return PinRestore::kCutShort;
     }
   }
-  if (warns) warn_of_unrestored_pins(lost);
+  warn_of_unrestored_pins(lost);
   for (const TierRef ref : restored) disk_of(ref).set_kept(to_disk(ref), false);
   for (size_t disk = 0; !restored.empty() && disk < disks_->size(); ++disk)
     disks_->disk(disk).journal_changed_metadata();
-  return !is_cut_short_;
+  return PinRestore::kDone;
 }
 
 uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
@@ -307,7 +338,7 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
   // restore_pins() erases pins from the journal. Run it now, so that it cannot later erase the pins
   // that we are about to save.
   save_deadline_.store(deadline);
-  const bool has_all_pins = restore_pins();
+  const bool has_all_pins = restore_pins() == PinRestore::kDone;
   // Switch the SSD to LRU eviction. The code below relies on the oldest blocks being evicted first.
   disks_->end_plans();
   // Blocks with a persistent pin are treated as the newest, so that the SSD evicts them last.

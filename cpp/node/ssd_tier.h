@@ -27,6 +27,10 @@ class SsdTier final : public Tier {
   // Finishes the restore. Blocks that were pinned at shutdown are loaded into DRAM and pinned again
   // once their disk is online.
   void end_restore(Blocks& blocks, Promoter& promoter);
+  // Restores those pins now, unless a kept pool is still hidden. The tier's thread does so too. If a
+  // shutdown cuts the restore short, the journal keeps the pins for the next process.
+  enum class PinRestore : uint8_t { kDone, kAwaitsKeptPool, kCutShort };
+  PinRestore restore_pins();
   // Saves blocks from DRAM to the SSD at shutdown, and returns how many pinned blocks will be lost.
   // In a warm restart (`pool_is_kept`), DRAM survives, so only blocks with a persistent pin are
   // saved. Afterwards the tier takes no blocks, and a second call does nothing.
@@ -74,7 +78,8 @@ class SsdTier final : public Tier {
   Regions& disk_of(TierRef ref) const;
   void evict(TierIndex& index, const Regions::Leaving& leaving);
   Regions::Know indexer(Blocks& blocks);
-  bool restore_pins();
+  uint64_t load_and_pin(KeySpan keys, const Namespace& space, Nanos* lacks_room_since);
+  bool must_end_restore() const;
   void stop_thread();
 
   const std::unique_ptr<Disks> disks_;
@@ -86,7 +91,7 @@ class SsdTier final : public Tier {
   std::mutex pins_mutex_;  // Guards pins_, is_cut_short_, blocks_ and promoter_.
   // Lists the blocks that were pinned at the last shutdown and still need to be pinned again.
   std::vector<TierRef> pins_;
-  bool is_cut_short_ = false;  // A shutdown has ended the restore of pins.
+  bool is_cut_short_ = false;
   std::atomic<Nanos> save_deadline_{kNever};
   // These two pointers are null until end_restore() runs.
   Blocks* blocks_ = nullptr;

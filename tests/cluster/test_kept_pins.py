@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 from barrier import barrier
-from nodes import NodeProcess, until
+from nodes import MIB, Holder, NodeProcess, until
 from pool import CHAIN_BLOCKS, SPEC, bytes_of, keys_of, put, read
 from ssd_blocks import names
 from stored import SECRET, TIMEOUT_S, Stored, readiness, succeeds
@@ -190,38 +190,38 @@ def test_a_warm_restart_of_a_full_node_with_an_ssd_warns_of_no_lost_pin(cluster)
     assert "pins from before the restart are lost" not in node.log()
 
 
-SMALL_BLOCKS = np.zeros((3500, 4096), np.uint8)
+def sized_store(cluster, node, block_bytes, model="passing"):
+    """Connects with the cluster's token, because a node without a master takes no tenant's."""
+    return cluster.store(node.address, model, block_bytes=block_bytes, token=SECRET)
 
 
-def small_store(cluster, node, model):  # A node without a master takes no tenant's token.
-    return cluster.store(node.address, model, block_bytes=4096, token=SECRET)
-
-
-def put_small(store, count):
+def put_new(store, count, block_bytes):
     keys = np.random.default_rng().integers(0, 256, (count, 32), np.uint8)
-    return keys, store.put(keys, SMALL_BLOCKS[:count], chain=False)
+    store.put(keys, np.zeros((count, block_bytes), np.uint8), chain=False)
+    return keys
 
 
-def pin_small(cluster, node, count):
-    with small_store(cluster, node, "pinned") as store:
-        keys, result = put_small(store, count)
-        assert result.ok
-        assert store.pin(keys, keep=True) == count
+def pin_new(cluster, node, count, block_bytes):
+    with sized_store(cluster, node, block_bytes, "pinned") as store:
+        assert store.pin(put_new(store, count, block_bytes), keep=True) == count
 
 
-def restart_under_puts(cluster, node):
-    """Restarts the node without a master, and lets it restore its pins while puts fill its DRAM."""
+def restart_without_a_master(cluster, node):
     assert node.stop() == 0
     cluster.masters[0].kill()
     node.start()
+
+
+def restore_under_puts(cluster, node, count, block_bytes):
+    """Starts the master, so that the node restores its pins while three writers fill its DRAM."""
     ends = threading.Event()
 
     def write():
         while not ends.is_set():
-            put_small(store, 128)
+            put_new(store, count, block_bytes)
 
-    with small_store(cluster, node, "passing") as store, ThreadPoolExecutor(2) as pool:
-        writers = [pool.submit(write) for _ in range(2)]
+    with sized_store(cluster, node, block_bytes) as store, ThreadPoolExecutor(3) as pool:
+        writers = [pool.submit(write) for _ in range(3)]
         try:
             until(lambda: store.usage().evictions)
             cluster.masters[0].start()
@@ -231,15 +231,38 @@ def restart_under_puts(cluster, node):
         for writer in writers:
             writer.result()
         store.clear()  # A kept pool that is full would leave the next restart's puts no room.
+        store.audit()
 
 
-@pytest.mark.parametrize("way", ["ssd", "kept"])
-def test_puts_during_a_restart_cost_no_pin(cluster, way):
+@pytest.mark.parametrize(
+    ("way", "pins", "puts"),  # The last two each give a number of blocks and their size.
+    [
+        ("kept", (3500, 4096), (128, 4096)),
+        ("ssd", (3500, 4096), (128, 4096)),
+        ("ssd", (1792, 4096), (64, 65536)),
+        ("ssd", (7, MIB), (128, 4096)),
+    ],
+)
+def test_puts_during_a_restart_cost_no_pin(cluster, way, pins, puts):
     node = cluster.node("a", pin_fraction=1.0, **{way: True})
-    pin_small(cluster, node, len(SMALL_BLOCKS))
-    for _ in range(3):
-        restart_under_puts(cluster, node)
-        assert pinned_at(cluster, node) == len(SMALL_BLOCKS)
+    pin_new(cluster, node, *pins)
+    for _ in range(2):
+        restart_without_a_master(cluster, node)
+        restore_under_puts(cluster, node, *puts)
+        assert pinned_at(cluster, node) == pins[0]
+
+
+def test_a_full_kept_pool_leaves_room_for_the_pins_that_only_the_ssd_has(cluster):
+    node = cluster.node("a", ssd=True)
+    pin_new(cluster, node, 64, 65536)
+    node._options["keep_pool"] = cluster.enter_context(Holder(cluster.folder)).path
+    restart_without_a_master(cluster, node)
+    with sized_store(cluster, node, 65536) as store:
+        put_new(store, 256, 65536)
+    assert node.stop() == 0
+    cluster.masters[0].start()
+    cluster.start(node)
+    assert pinned_at(cluster, node) == 64
 
 
 def test_ending_timed_pins_names_a_node_that_the_master_has_not_heard(cluster):
