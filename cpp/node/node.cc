@@ -470,7 +470,9 @@ bool RoomWait::useless(uint64_t own) {
   const bool beginning = node_.num_changes_.load() > 0;
   const auto [granted, lapse] = node_.look_for_room(now);
   const bool writing = node_.blocks_.tier_index.behind();
-  const bool changing = beginning || node_.num_changes_.load() > 0 || node_.populating() || writing;
+  const bool is_held_back = own == 0 && (pins_lacked_room_ || node_.blocks_.pins_lack_room.load());
+  const bool changing =
+      beginning || node_.num_changes_.load() > 0 || node_.populating() || writing || is_held_back;
   holds(own);
   const std::lock_guard lock(node_.mutex_);
   if (!changing && lapse == kNever && granted <= node_.granted_to_waiting_ &&

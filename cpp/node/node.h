@@ -242,7 +242,10 @@ class RoomWait {
   RoomWait(const RoomWait&) = delete;
   RoomWait& operator=(const RoomWait&) = delete;
 
-  void attempt() { frees_ = node_.frees(); }
+  void attempt() {
+    frees_ = node_.frees();
+    pins_lacked_room_ = node_.blocks_.pins_lack_room.load();
+  }
   // Returns true if the put should give up, because waiting cannot free any space. If several puts
   // are deadlocked, only one gives up. `own` is the number of slots that this put holds.
   bool useless(uint64_t own);
@@ -258,6 +261,7 @@ class RoomWait {
   Node& node_;
   const Nanos began_;
   uint64_t frees_ = 0;
+  bool pins_lacked_room_ = false;
   uint64_t own_ = 0;
   Nanos next_poll_at_ = kNever;
 };

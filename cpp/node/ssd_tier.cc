@@ -271,12 +271,13 @@ bool SsdTier::must_end_restore() const {
 }
 
 // Loads blocks into DRAM and pins them, and returns how many stay unpinned. If puts in flight take
-// up the room, it holds back new puts and tries again. `*lacks_room_since` is 0 while blocks fit.
-// It carries over between calls, so that blocks which can never fit cause only one wait.
-uint64_t SsdTier::load_and_pin(KeySpan keys, const Namespace& space, Nanos* lacks_room_since) {
+// up the room, it holds back new puts and tries again. A wait that is in vain clears `*may_wait`, so
+// that blocks which can never fit delay the restore only once.
+uint64_t SsdTier::load_and_pin(KeySpan keys, const Namespace& space, bool* may_wait) {
   const auto clear = [](std::atomic<bool>* flag) { flag->store(false); };
   const std::unique_ptr<std::atomic<bool>, decltype(clear)> holds_puts(&blocks_->pins_lack_room);
   uint64_t lost = 0;
+  Nanos moved_at = monotonic_now();
   for (std::vector<BlockKey> left(keys.begin(), keys.end());;) {
     const Nanos deadline = std::min(later(monotonic_now(), kJournalTimeout), save_deadline_.load());
     const auto leases = promoter_->promote_pinned(left, space, {deadline, &stopping_});
@@ -287,9 +288,9 @@ uint64_t SsdTier::load_and_pin(KeySpan keys, const Namespace& space, Nanos* lack
       ++lost;
       return true;
     });
-    const Nanos now = monotonic_now();
-    if (settled > 0 || *lacks_room_since == 0) *lacks_room_since = left.empty() ? 0 : now;
-    if (left.empty() || must_end_restore() || now - *lacks_room_since > kPinRoomWait)
+    if (settled > 0) moved_at = monotonic_now();
+    if (monotonic_now() - moved_at > kPinRoomWait) *may_wait = false;
+    if (left.empty() || must_end_restore() || (settled == 0 && !*may_wait))
       return lost + left.size();
     holds_puts->store(true);
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
@@ -305,22 +306,24 @@ SsdTier::PinRestore SsdTier::restore_pins() {
   if (pins_.empty() || blocks_ == nullptr || !disks_->on()) return PinRestore::kDone;
   // A hidden kept pool leaves no room, and usually holds these blocks itself.
   if (blocks_->awaits_kept_pool.load()) return PinRestore::kAwaitsKeptPool;
-  std::map<const Namespace*, std::vector<BlockKey>> by_space;
+  // Short blocks go first, because a block that does not fit ends its batch.
+  std::map<std::pair<uint64_t, const Namespace*>, std::vector<BlockKey>> by_length;
   std::vector<TierRef> restored;
   std::erase_if(pins_, [&](TierRef ref) {
     const auto block = find(ref, nullptr);
     if (!block || !block->readable) return !block;
-    by_space[&blocks_->tier_index.name_of(block->record).space].push_back(block->record.key);
+    const Namespace& space = blocks_->tier_index.name_of(block->record).space;
+    by_length[{shape_bytes(shape_of(block->record.length)), &space}].push_back(block->record.key);
     restored.push_back(ref);
     return true;
   });
   uint64_t lost = 0;
-  Nanos lacks_room_since = 0;
-  for (const auto& [space, keys] : by_space) {
+  bool may_wait = true;
+  for (const auto& [length_and_space, keys] : by_length) {
     for (KeySpan left = keys; !left.empty();) {
       const KeySpan some = left.first(std::min(left.size(), kPinsAtOnce));
       left = left.subspan(some.size());
-      lost += load_and_pin(some, *space, &lacks_room_since);
+      lost += load_and_pin(some, *length_and_space.second, &may_wait);
       is_cut_short_ = must_end_restore();
       if (is_cut_short_) return PinRestore::kCutShort;
     }

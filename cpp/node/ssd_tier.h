@@ -78,7 +78,7 @@ class SsdTier final : public Tier {
   Regions& disk_of(TierRef ref) const;
   void evict(TierIndex& index, const Regions::Leaving& leaving);
   Regions::Know indexer(Blocks& blocks);
-  uint64_t load_and_pin(KeySpan keys, const Namespace& space, Nanos* lacks_room_since);
+  uint64_t load_and_pin(KeySpan keys, const Namespace& space, bool* may_wait);
   bool must_end_restore() const;
   void stop_thread();
 

@@ -252,6 +252,22 @@ def test_puts_during_a_restart_cost_no_pin(cluster, way, pins, puts):
         assert pinned_at(cluster, node) == pins[0]
 
 
+def test_pins_that_no_longer_fit_cost_neither_other_pins_nor_puts(cluster):
+    node = cluster.node("a", ssd=True, pin_fraction=1.0)
+    with sized_store(cluster, node, None, "pinned") as store:
+        for _ in range(48):
+            small, large = put_new(store, 15, 64), put_new(store, 1, MIB // 4)
+            assert store.pin(small, keep=True) + store.pin(large, keep=True) == 16
+    assert node.stop() == 0
+    node._options["dram"] = 8 * MIB  # The small blocks take 2 MiB, which leaves room for 24 others.
+    node.start()
+    with sized_store(cluster, node, 64) as store:
+        until(lambda: store.usage().pinned_blocks == 48 * 15 + 24)
+        assert store.put(["during the wait for room"], [bytes(64)]).ok
+    cluster.wait_for(node)
+    assert pinned_at(cluster, node) == 48 * 15 + 24
+
+
 def test_a_full_kept_pool_leaves_room_for_the_pins_that_only_the_ssd_has(cluster):
     node = cluster.node("a", ssd=True)
     pin_new(cluster, node, 64, 65536)
