@@ -3,6 +3,7 @@
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import numpy as np
 import pytest
@@ -75,22 +76,37 @@ def test_a_value_that_is_refused_leaves_the_old_one_and_the_last_of_two_wins(nod
 
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_a_value_that_comes_between_removal_and_put_does_not_stay(cluster, monkeypatch, replicas):
-    """The competing value is on the second node, and not yet in the master's index."""
-    first, second = cluster.nodes
-    insert, calls = Objects.insert, []
+    """The competing value is on the second node, and not yet in the master's index.
 
-    def overtaken(objects, names, *more):
-        calls.append(codes := insert(objects, names, *more))
-        if len(calls) == 1:
-            with client(second.address) as rival:
-                rival.remove("key")
-                assert rival.put("key", b"rival") == 0
+    The master is frozen until the upsert has compared the values. It would otherwise settle the
+    conflict itself, in favour of the rival's later put.
+    """
+    first, second = cluster.nodes
+    monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "60")
+    insert, disputed = Objects.insert, mooncake_nodes.Nodes.disputed
+
+    def overtaken(*arguments):
+        monkeypatch.setattr(Objects, "insert", insert)
+        codes = insert(*arguments)
+        frost.enter_context(cluster.master.paused())
+        rival.remove("key")
+        assert rival.put("key", b"rival") == 0
         return codes
 
-    monkeypatch.setattr(Objects, "insert", overtaken)
-    with client(cluster.master.address) as store:
+    def compared(*arguments):
+        with frost:
+            return disputed(*arguments)
+
+    with (
+        client(cluster.master.address) as store,
+        client(second.address) as rival,
+        ExitStack() as frost,
+    ):
+        monkeypatch.setattr(Objects, "insert", overtaken)
+        monkeypatch.setattr(mooncake_nodes.Nodes, "disputed", compared)
         assert store.upsert("key", b"mine!", at(first, replica_num=replicas)) == 0
-    assert values_at(cluster.nodes, "key") == [b"mine!", b"mine!" * (replicas - 1)]
+    # After a long frost, the nodes serve this tenant only once they have heard the master again.
+    until(lambda: values_at(cluster.nodes, "key") == [b"mine!", b"mine!" * (replicas - 1)])
 
 
 def test_an_upsert_that_other_writers_always_overtake_fails_and_leaves_nothing(node, monkeypatch):
