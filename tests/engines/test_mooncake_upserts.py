@@ -78,7 +78,7 @@ def test_a_value_that_is_refused_leaves_the_old_one_and_the_last_of_two_wins(nod
 def test_a_value_that_comes_between_removal_and_put_does_not_stay(cluster, monkeypatch, replicas):
     """The competing value is on the second node, and not yet in the master's index.
 
-    The master is frozen until the upsert has compared the values. It would otherwise settle the
+    The master is paused until the upsert has compared the values. It would otherwise settle the
     conflict itself, in favour of the rival's later put.
     """
     first, second = cluster.nodes
@@ -88,25 +88,30 @@ def test_a_value_that_comes_between_removal_and_put_does_not_stay(cluster, monke
     def overtaken(*arguments):
         monkeypatch.setattr(Objects, "insert", insert)
         codes = insert(*arguments)
-        frost.enter_context(cluster.master.paused())
+        pause.enter_context(cluster.master.paused())
         rival.remove("key")
         assert rival.put("key", b"rival") == 0
         return codes
 
     def compared(*arguments):
-        with frost:
+        with pause:
             return disputed(*arguments)
 
     with (
         client(cluster.master.address) as store,
         client(second.address) as rival,
-        ExitStack() as frost,
+        ExitStack() as pause,
     ):
         monkeypatch.setattr(Objects, "insert", overtaken)
         monkeypatch.setattr(mooncake_nodes.Nodes, "disputed", compared)
         assert store.upsert("key", b"mine!", at(first, replica_num=replicas)) == 0
-    # After a long frost, the nodes serve this tenant only once they have heard the master again.
-    until(lambda: values_at(cluster.nodes, "key") == [b"mine!", b"mine!" * (replicas - 1)])
+
+    def has_settled():  # Gets miss briefly if the nodes have lost touch with the paused master.
+        values = values_at(cluster.nodes, "key")
+        assert b"rival" not in values
+        return values == [b"mine!", b"mine!" * (replicas - 1)]
+
+    until(has_settled)
 
 
 def test_an_upsert_that_other_writers_always_overtake_fails_and_leaves_nothing(node, monkeypatch):
