@@ -55,6 +55,13 @@ def test_a_whole_batch_starts_with_answers_that_are_true_by_then(rig, node):
     }
 
 
+@pytest.mark.parametrize("policy", ["fcfs", "priority"])
+def test_loads_of_partial_blocks_leave_the_pages_that_their_requests_need_to_start(
+    rig, node, policy
+):
+    assert rig("crowded_loads", "state", node.address, policy) == [[368, 240]]
+
+
 def test_decoded_tokens_are_saved_in_batches_and_the_next_turn_hits_them_all(rig, node):
     assert rig("long_answers", "full", node.address, False) == {
         "at its limit": [3, 0, 512],

@@ -172,10 +172,11 @@ class Trial(rig.Engine):
 
     # ---- what a user does
 
-    def send(self, prompt, tokens, params=None, **how):
+    def send(self, prompt, tokens, params=None, priority=0, **how):
         self.count += 1
         how = SamplingParams(max_tokens=tokens, extra_args={"kv_transfer_params": params}, **how)
-        request = Request(str(self.count), prompt, how, None, block_hasher=self.hasher)
+        name = str(self.count)
+        request = Request(name, prompt, how, None, priority=priority, block_hasher=self.hasher)
         chain = itertools.accumulate([*prompt, *[7] * tokens], lambda *two: hash(two), initial=0)
         self.prefixes[request.request_id] = np.array(list(chain), np.int64).view(np.uint64)
         # The last lookup of a handover may begin after the deadline, when another one has ended.
@@ -464,6 +465,33 @@ def long_answers(case, address, in_process):
         found[end] = [*saves, engine.first_tokens[name]]
         engine.reset()
     return found
+
+
+def crowded_loads(case, address, policy):
+    """Returns where two requests start that load partial blocks, in pools of many sizes.
+
+    The second one is more urgent, and resumes with an answer of two blocks that it must compute.
+    """
+    layers = {"num_hidden_layers": 3, "layer_types": ["linear_attention"] * 2 + [FULL]}
+    options = case.options | {"num_gpu_blocks_override": 40, "scheduling_policy": policy}
+    engine = Trial(case._replace(shape=case.shape | layers, options=options), address, 0)
+    engine.faulty, engine.check_order, starts = False, lambda _: None, set()
+    pool, prompts = engine.scheduler.kv_cache_manager.block_pool, [[10] * 371, [11] * 243]
+    for prompt in prompts:
+        engine.send(prompt, 1)
+    engine.settle()
+    engine.due = lambda: engine.now + LATE_STEPS  # The second load begins before the first ends.
+    for free, answer in itertools.product(range(14, 24), (0, 128)):
+        engine.reset()
+        others = pool.get_new_blocks(pool.get_num_free_blocks() - free)
+        first = engine.send(prompts[0], 1, {"max_offload_tokens": 0}, priority=1)
+        engine.step()
+        second = engine.send(prompts[1], answer + 1, {"max_offload_tokens": 0})
+        engine.scheduler.requests[second].append_output_token_ids([7] * answer)
+        engine.settle()
+        starts.add((engine.first_tokens[first], engine.first_tokens[second]))
+        pool.free_blocks(others)
+    return sorted(starts)
 
 
 if __name__ == "__main__":

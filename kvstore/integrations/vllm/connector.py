@@ -33,7 +33,13 @@ from vllm.logger import init_logger
 from kvstore.integrations.releases import VLLM
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.blocks import check_cacheable, fails_by_page
-from kvstore.integrations.vllm.hooks import guard_pages, watch_adapters, watch_engine, watch_resets
+from kvstore.integrations.vllm.hooks import (
+    guard_pages,
+    keep_spare_pages,
+    watch_adapters,
+    watch_engine,
+    watch_resets,
+)
 from kvstore.integrations.vllm.options import read_options
 from kvstore.integrations.vllm.plan import Plan, Report
 from kvstore.integrations.vllm.reports import Metrics, Stats
@@ -107,6 +113,8 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         with internals.starting(VLLM):
             # Try out vLLM's block pool now, so that an incompatible vLLM fails at startup.
             internals.pool_is_empty(gpu_block_pool)
+            if copies := self._scheduler.rules.tail_copies:
+                keep_spare_pages(gpu_block_pool, copies)
         self._scheduler.block_pool = gpu_block_pool
         if self._scheduler.events:
             watch_resets(gpu_block_pool, self._scheduler.events)

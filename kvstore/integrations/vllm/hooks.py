@@ -1,4 +1,4 @@
-"""Patches vLLM to observe events that matter for correctness but that connectors are not sent.
+"""Patches vLLM where correctness depends on something that it does not offer to connectors.
 
 Each hook wraps one vLLM method, once per process that uses the connector or the offload tier. If a
 required method is missing, the hook raises ImportError or AttributeError and the engine does not
@@ -41,6 +41,7 @@ class Events(Protocol):
 
 
 _events: weakref.WeakKeyDictionary[Any, Events] = weakref.WeakKeyDictionary()
+_spare_pages: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 _tiers: weakref.WeakSet[Tier] = weakref.WeakSet()
 _trusts: weakref.WeakSet[Trust] = weakref.WeakSet()
 _workers: weakref.WeakSet[Worker] = weakref.WeakSet()
@@ -78,6 +79,27 @@ def _with_pool_reset(plain: Callable[..., Any], block_pool: Any, *given: Any, **
     if done and block_pool in _events:
         _events[block_pool].on_cleared()
     return done
+
+
+def keep_spare_pages(block_pool: Any, count: int) -> None:
+    """Makes vLLM start an asynchronous load only if it leaves `count` more pages free.
+
+    vLLM cannot preempt a request that waits for a load, so it reserves the pages of its first step.
+    It omits those into which that step copies a recurrent state from the middle of a block. Loads
+    could then fill the pool, and no request would ever run again.
+    """
+    internals.check_headroom()
+    _spare_pages[block_pool] = count
+    _wrap(internals.ALLOCATE_PAGES, _with_spare_pages)
+
+
+def _with_spare_pages(plain: Callable[..., Any], manager: Any, *given: Any, **named: Any) -> Any:
+    spare = _spare_pages.get(manager.block_pool) if internals.is_for_load(named) else None
+    # A request that has the pool to itself always fits, and nothing would free more pages for it.
+    if not spare or internals.pool_is_unused(manager.block_pool):
+        return plain(manager, *given, **named)
+    with internals.more_headroom(manager, named, spare):
+        return plain(manager, *given, **named)
 
 
 def watch_offloading(tier: Tier) -> None:

@@ -14,6 +14,7 @@ import dataclasses
 import functools
 import gc
 import importlib
+import inspect
 import logging
 import os
 from collections.abc import Container, Iterator, Sequence
@@ -129,6 +130,7 @@ SHARE_REQUEST: Final = Method(
     f"{_CONNECTORS}.v1.multi_connector", "MultiConnector", "on_new_request"
 )
 RESET_BLOCK_POOL: Final = Method("vllm.v1.core.block_pool", "BlockPool", "reset_prefix_cache")
+ALLOCATE_PAGES: Final = Method("vllm.v1.core.kv_cache_manager", "KVCacheManager", "allocate_slots")
 PAUSE_WORKER: Final = _worker("WorkerBase", "synchronize_device")
 EXECUTE_MODEL: Final = _worker("WorkerWrapperBase", "execute_model")
 LOAD_ADAPTER: Final = Method("vllm.lora.worker_manager", "WorkerLoRAManager", "_load_adapter")
@@ -479,6 +481,11 @@ def is_skipped(group: Any) -> bool:
     return serves_any_kind() and not group.prefix_cacheable
 
 
+def is_state(group: Any) -> bool:
+    """Returns whether this KV cache group holds recurrent state. Requires vLLM 0.35 or later."""
+    return issubclass(group.manager_cls, _name(_MANAGERS, "MambaManager"))
+
+
 def is_draft_window(group: Any) -> bool:
     """Returns whether this KV cache group is the sliding window of a DFlash draft model."""
     return serves_any_kind() and issubclass(
@@ -704,11 +711,44 @@ def cached_tokens(block_pool: Any, page: int) -> int | None:
     return tokens
 
 
+def pool_is_unused(block_pool: Any) -> bool:
+    """Returns whether all of vLLM's pages are free."""
+    # Subtract 1 for vLLM's reserved null block, which is never free.
+    return bool(block_pool.get_num_free_blocks() == block_pool.num_gpu_blocks - 1)
+
+
 def pool_is_empty(block_pool: Any) -> bool:
     """Returns whether all of vLLM's pages are free and its prefix cache is empty."""
-    # Subtract 1 for vLLM's reserved null block, which is never free.
-    unused = block_pool.get_num_free_blocks() == block_pool.num_gpu_blocks - 1
-    return bool(unused and not len(block_pool.cached_block_hash_to_block))
+    return pool_is_unused(block_pool) and not len(block_pool.cached_block_hash_to_block)
+
+
+def check_headroom() -> None:
+    """Checks at startup that vLLM has the names that `is_for_load` and `more_headroom` use."""
+    code = inspect.unwrap(ALLOCATE_PAGES.find()[1]).__code__
+    known = {*code.co_varnames, *code.co_names}
+    if missing := {"delay_cache_blocks", "has_scheduled_reqs", "watermark_blocks"} - known:
+        raise AttributeError(f"{ALLOCATE_PAGES.owner} has no {min(missing)}")
+
+
+def is_for_load(arguments: dict[str, Any]) -> bool:
+    """Returns whether these keyword arguments of `ALLOCATE_PAGES` start an asynchronous load."""
+    return bool(arguments.get("delay_cache_blocks"))
+
+
+@contextlib.contextmanager
+def more_headroom(manager: Any, arguments: dict[str, Any], pages: int) -> Iterator[None]:
+    """Changes a call of `ALLOCATE_PAGES` and its `arguments`, so that it needs more free pages.
+
+    It raises vLLM's watermark, which counts on top of both the request's own later pages and those
+    that are reserved for others. vLLM applies the watermark only beside running requests.
+    """
+    usual = manager.watermark_blocks
+    manager.watermark_blocks = pages + (usual if arguments["has_scheduled_reqs"] else 0)
+    arguments["has_scheduled_reqs"] = True
+    try:
+        yield
+    finally:
+        manager.watermark_blocks = usual
 
 
 def uncache_pages(connector: Any, pages: set[int]) -> None:
