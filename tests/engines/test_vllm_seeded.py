@@ -55,11 +55,21 @@ def test_a_whole_batch_starts_with_answers_that_are_true_by_then(rig, node):
     }
 
 
-@pytest.mark.parametrize("policy", ["fcfs", "priority"])
-def test_loads_of_partial_blocks_leave_the_pages_that_their_requests_need_to_start(
-    rig, node, policy
+@pytest.mark.parametrize(
+    ("kind", "way", "fewest_pages", "starts"),
+    [
+        ("state", "both end inside a block", 9, [368, 240]),
+        ("state", "the first fails", 11, [112, 240]),
+        ("window", "the first fails", 14, [64, 192]),
+        ("full", "the second overtakes", 8, [320, 192]),
+    ],
+)
+def test_a_load_gives_way_only_if_loads_have_filled_the_cache(
+    rig, node, kind, way, fewest_pages, starts
 ):
-    assert rig("crowded_loads", "state", node.address, policy) == [[368, 240]]
+    rounds = rig("crowded_loads", kind, node.address, way, fewest_pages)
+    assert any(dropped for dropped, _ in rounds)
+    assert rounds[-4:] == [[0, starts]] * 4
 
 
 def test_decoded_tokens_are_saved_in_batches_and_the_next_turn_hits_them_all(rig, node):

@@ -41,6 +41,7 @@ from vllm.v1.request import Request, RequestStatus
 from vllm_shapes import CASES, FULL, QWEN3, QWEN35, WINDOW, Case, attention
 
 import kvstore
+from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.scheduler.lookups import Lookups
 from kvstore.paged.group_match import GroupMatcher
 from kvstore.paged.groups import GroupKeys
@@ -467,31 +468,47 @@ def long_answers(case, address, in_process):
     return found
 
 
-def crowded_loads(case, address, policy):
-    """Returns where two requests start that load partial blocks, in pools of many sizes.
+def crowded_loads(case, address, way, fewest_pages):
+    """Lets two requests load at once, in rounds with ever more pages.
 
-    The second one is more urgent, and resumes with an answer of two blocks that it must compute.
+    Returns for each round how many loads were dropped, and where the requests started.
     """
-    layers = {"num_hidden_layers": 3, "layer_types": ["linear_attention"] * 2 + [FULL]}
-    options = case.options | {"num_gpu_blocks_override": 40, "scheduling_policy": policy}
-    engine = Trial(case._replace(shape=case.shape | layers, options=options), address, 0)
-    engine.faulty, engine.check_order, starts = False, lambda _: None, set()
-    pool, prompts = engine.scheduler.kv_cache_manager.block_pool, [[10] * 371, [11] * 243]
-    for prompt in prompts:
-        engine.send(prompt, 1)
-    engine.settle()
-    engine.due = lambda: engine.now + LATE_STEPS  # The second load begins before the first ends.
-    for free, answer in itertools.product(range(14, 24), (0, 128)):
-        engine.reset()
-        others = pool.get_new_blocks(pool.get_num_free_blocks() - free)
-        first = engine.send(prompts[0], 1, {"max_offload_tokens": 0}, priority=1)
-        engine.step()
-        second = engine.send(prompts[1], answer + 1, {"max_offload_tokens": 0})
-        engine.scheduler.requests[second].append_output_token_ids([7] * answer)
+    options = case.options | {"num_gpu_blocks_override": 100}
+    if overtakes := way == "the second overtakes":
+        options |= {"scheduling_policy": "priority", "scheduler_reserve_full_isl": False}
+    engine = Trial(case._replace(options=options), address, 0)
+    engine.check_order, engine.faulty, rounds = lambda _: None, False, []
+    pool, unsaved = engine.scheduler.kv_cache_manager.block_pool, {"max_offload_tokens": 0}
+    store, late = engine.workers[0]._store, lambda: engine.now + 2 * LATE_STEPS
+    for pages in range(fewest_pages, fewest_pages + 14):
+        first, second = [2 * pages] * 371, [2 * pages + 1] * 243
+        engine.send(first, 1)
         engine.settle()
-        starts.add((engine.first_tokens[first], engine.first_tokens[second]))
+        earlier_keys = kvstore.Keys(b"".join(bytes(each.key) for each in store.list()))
+        engine.send(second, 1)
+        engine.settle()
+        engine.reset()
+        others = pool.get_new_blocks(pool.get_num_free_blocks() - pages)
+        if fails := way == "the first fails":  # It begins with a hit in vLLM's own cache.
+            engine.send(first[:115], 1, unsaved)
+            engine.settle()
+        names = [engine.send(first, 1, unsaved, priority=1)]
+        with mock.patch.object(engine, "due", late):
+            engine.step()
+        names.append(engine.send(second + [9] * 200 * overtakes, 1, unsaved))
+        with mock.patch.object(engine, "due", engine.due if overtakes else late):
+            engine.step()
+        if fails:
+            store.remove(earlier_keys)
+        with mock.patch.object(
+            internals, "drop_loaded_pages", wraps=internals.drop_loaded_pages
+        ) as drop:
+            engine.settle()
+        rounds.append([drop.call_count, [engine.first_tokens[name] for name in names]])
+        drop.reset_mock()  # It has recorded the request.
         pool.free_blocks(others)
-    return sorted(starts)
+    engine.check_nothing_is_held()
+    return rounds
 
 
 if __name__ == "__main__":

@@ -35,8 +35,8 @@ from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.blocks import check_cacheable, fails_by_page
 from kvstore.integrations.vllm.hooks import (
     guard_pages,
-    keep_spare_pages,
     watch_adapters,
+    watch_allocations,
     watch_engine,
     watch_resets,
 )
@@ -113,8 +113,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         with internals.starting(VLLM):
             # Try out vLLM's block pool now, so that an incompatible vLLM fails at startup.
             internals.pool_is_empty(gpu_block_pool)
-            if copies := self._scheduler.rules.tail_copies:
-                keep_spare_pages(gpu_block_pool, copies)
+            watch_allocations(gpu_block_pool, self._scheduler.stalls)
         self._scheduler.block_pool = gpu_block_pool
         if self._scheduler.events:
             watch_resets(gpu_block_pool, self._scheduler.events)
@@ -161,6 +160,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         self._scheduler.on_failed_loads(
             connector_output.failed_recving, connector_output.invalid_block_ids
         )
+        self._scheduler.on_ended_loads(connector_output.finished_recving or ())
 
     def take_events(self) -> Iterable[Any]:
         return self._scheduler.events.take() if self._scheduler.events else ()

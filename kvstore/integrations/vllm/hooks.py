@@ -1,4 +1,4 @@
-"""Patches vLLM where correctness depends on something that it does not offer to connectors.
+"""Patches vLLM to observe events that matter for correctness but that connectors are not sent.
 
 Each hook wraps one vLLM method, once per process that uses the connector or the offload tier. If a
 required method is missing, the hook raises ImportError or AttributeError and the engine does not
@@ -40,8 +40,14 @@ class Events(Protocol):
     def on_cleared(self) -> None: ...
 
 
+class Allocations(Protocol):
+    """An observer of the requests for pages that vLLM's scheduler makes."""
+
+    def on_allocation(self, manager: Any, request: Any, *, granted: bool, idle: bool) -> None: ...
+
+
+_allocations: weakref.WeakKeyDictionary[Any, Allocations] = weakref.WeakKeyDictionary()
 _events: weakref.WeakKeyDictionary[Any, Events] = weakref.WeakKeyDictionary()
-_spare_pages: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 _tiers: weakref.WeakSet[Tier] = weakref.WeakSet()
 _trusts: weakref.WeakSet[Trust] = weakref.WeakSet()
 _workers: weakref.WeakSet[Worker] = weakref.WeakSet()
@@ -81,25 +87,20 @@ def _with_pool_reset(plain: Callable[..., Any], block_pool: Any, *given: Any, **
     return done
 
 
-def keep_spare_pages(block_pool: Any, count: int) -> None:
-    """Makes vLLM start an asynchronous load only if it leaves `count` more pages free.
-
-    vLLM cannot preempt a request that waits for a load, so it reserves the pages of its first step.
-    It omits those into which that step copies a recurrent state from the middle of a block. Loads
-    could then fill the pool, and no request would ever run again.
-    """
-    internals.check_headroom()
-    _spare_pages[block_pool] = count
-    _wrap(internals.ALLOCATE_PAGES, _with_spare_pages)
+def watch_allocations(block_pool: Any, observer: Allocations) -> None:
+    """Tells `observer` whenever a request gets pages from this pool, or is refused them."""
+    _allocations[block_pool] = observer
+    _wrap(internals.ALLOCATE_PAGES, _with_allocation)
 
 
-def _with_spare_pages(plain: Callable[..., Any], manager: Any, *given: Any, **named: Any) -> Any:
-    spare = _spare_pages.get(manager.block_pool) if internals.is_for_load(named) else None
-    # A request that has the pool to itself always fits, and nothing would free more pages for it.
-    if not spare or internals.pool_is_unused(manager.block_pool):
-        return plain(manager, *given, **named)
-    with internals.more_headroom(manager, named, spare):
-        return plain(manager, *given, **named)
+def _with_allocation(
+    plain: Callable[..., Any], manager: Any, request: Any, *given: Any, **named: Any
+) -> Any:
+    pages = plain(manager, request, *given, **named)
+    if (observer := _allocations.get(manager.block_pool)) is not None:
+        idle = not named.get(internals.BESIDE_RUNNING, True)
+        observer.on_allocation(manager, request, granted=pages is not None, idle=idle)
+    return pages
 
 
 def watch_offloading(tier: Tier) -> None:

@@ -73,6 +73,8 @@ def check_scheduler() -> None:
     for name in ("kv_connector_block_state", "new_block_ids_to_zero", "kv_cache_block_copies"):
         _require_field("vllm.v1.core.sched.output", "SchedulerOutput", name)
     _require_field(SHARE_REQUEST.module, "MultiKVConnectorMetadata", "metadata")
+    if BESIDE_RUNNING not in inspect.signature(ALLOCATE_PAGES.find()[1]).parameters:
+        raise AttributeError(f"{ALLOCATE_PAGES.name} has no {BESIDE_RUNNING}")
     if _since(36):
         _require_field("vllm.v1.core.sched.output", "SchedulerOutput", "mamba_prefill_checkpoints")
     media = SimpleNamespace(identifier="id", mm_position=SimpleNamespace(offset=0, length=1))
@@ -131,6 +133,8 @@ SHARE_REQUEST: Final = Method(
 )
 RESET_BLOCK_POOL: Final = Method("vllm.v1.core.block_pool", "BlockPool", "reset_prefix_cache")
 ALLOCATE_PAGES: Final = Method("vllm.v1.core.kv_cache_manager", "KVCacheManager", "allocate_slots")
+# This argument of `ALLOCATE_PAGES` is False if a waiting request asks while no request is running.
+BESIDE_RUNNING: Final = "has_scheduled_reqs"
 PAUSE_WORKER: Final = _worker("WorkerBase", "synchronize_device")
 EXECUTE_MODEL: Final = _worker("WorkerWrapperBase", "execute_model")
 LOAD_ADAPTER: Final = Method("vllm.lora.worker_manager", "WorkerLoRAManager", "_load_adapter")
@@ -481,11 +485,6 @@ def is_skipped(group: Any) -> bool:
     return serves_any_kind() and not group.prefix_cacheable
 
 
-def is_state(group: Any) -> bool:
-    """Returns whether this KV cache group holds recurrent state. Requires vLLM 0.35 or later."""
-    return issubclass(group.manager_cls, _name(_MANAGERS, "MambaManager"))
-
-
 def is_draft_window(group: Any) -> bool:
     """Returns whether this KV cache group is the sliding window of a DFlash draft model."""
     return serves_any_kind() and issubclass(
@@ -711,44 +710,17 @@ def cached_tokens(block_pool: Any, page: int) -> int | None:
     return tokens
 
 
-def pool_is_unused(block_pool: Any) -> bool:
-    """Returns whether all of vLLM's pages are free."""
-    # Subtract 1 for vLLM's reserved null block, which is never free.
-    return bool(block_pool.get_num_free_blocks() == block_pool.num_gpu_blocks - 1)
-
-
 def pool_is_empty(block_pool: Any) -> bool:
     """Returns whether all of vLLM's pages are free and its prefix cache is empty."""
-    return pool_is_unused(block_pool) and not len(block_pool.cached_block_hash_to_block)
+    # Subtract 1 for vLLM's reserved null block, which is never free.
+    unused = block_pool.get_num_free_blocks() == block_pool.num_gpu_blocks - 1
+    return bool(unused and not len(block_pool.cached_block_hash_to_block))
 
 
-def check_headroom() -> None:
-    """Checks at startup that vLLM has the names that `is_for_load` and `more_headroom` use."""
-    code = inspect.unwrap(ALLOCATE_PAGES.find()[1]).__code__
-    known = {*code.co_varnames, *code.co_names}
-    if missing := {"delay_cache_blocks", "has_scheduled_reqs", "watermark_blocks"} - known:
-        raise AttributeError(f"{ALLOCATE_PAGES.owner} has no {min(missing)}")
-
-
-def is_for_load(arguments: dict[str, Any]) -> bool:
-    """Returns whether these keyword arguments of `ALLOCATE_PAGES` start an asynchronous load."""
-    return bool(arguments.get("delay_cache_blocks"))
-
-
-@contextlib.contextmanager
-def more_headroom(manager: Any, arguments: dict[str, Any], pages: int) -> Iterator[None]:
-    """Changes a call of `ALLOCATE_PAGES` and its `arguments`, so that it needs more free pages.
-
-    It raises vLLM's watermark, which counts on top of both the request's own later pages and those
-    that are reserved for others. vLLM applies the watermark only beside running requests.
-    """
-    usual = manager.watermark_blocks
-    manager.watermark_blocks = pages + (usual if arguments["has_scheduled_reqs"] else 0)
-    arguments["has_scheduled_reqs"] = True
-    try:
-        yield
-    finally:
-        manager.watermark_blocks = usual
+def drop_loaded_pages(manager: Any, request: Any) -> None:
+    """Frees the pages of a request that has loaded but not run, as vLLM does if a load fails."""
+    request.num_computed_tokens = 0
+    manager.free(request)
 
 
 def uncache_pages(connector: Any, pages: set[int]) -> None:

@@ -44,8 +44,6 @@ class Rules:
         # `unit` is the least common multiple of the KV groups' block sizes, in tokens.
         self.unit = math.lcm(*self.table_tokens)
         self.step = (tails and internals.hit_tokens(kv_cache_config)) or self.unit
-        # A request that has loaded a tail copies this many pages of state in its first step.
-        self.tail_copies = sum(map(internals.is_state, groups)) if self.step < self.unit else 0
         self.is_plain = is_plain_attention(kv_cache_config)
         self.skipped = [i for i, group in enumerate(groups) if internals.is_skipped(group)]
         self.draft_windows = [

@@ -37,6 +37,7 @@ from kvstore.integrations.vllm.scheduler.lookups import Lookups
 from kvstore.integrations.vllm.scheduler.lora import SchedulerAdapters
 from kvstore.integrations.vllm.scheduler.request_keys import KeyChains
 from kvstore.integrations.vllm.scheduler.saves import Saves, StepPages
+from kvstore.integrations.vllm.scheduler.stalls import Stalls
 from kvstore.integrations.vllm.scheduler.tracked import Tracked
 
 _log = init_logger("vllm.kvstore")
@@ -64,6 +65,7 @@ class Scheduler:
         self._saves = Saves(vllm_config, link, rules, chains)
         self._handovers = Handovers(vllm_config, options, link, rules, self._lookups, self.trust)
         self._adapters = SchedulerAdapters(link.num_workers)
+        self.stalls = Stalls()
         self.events: SaveEvents | None = None
         if vllm_config.kv_events_config and vllm_config.kv_events_config.enable_kv_cache_events:
             kind = SaveEvents if options.kv_events == "saves" else HostEvents
@@ -161,6 +163,7 @@ class Scheduler:
         if (tracked := self._tracked.pop(request.request_id, None)) is None:
             return None
         self._lookups.leave(tracked)
+        self.stalls.leave(tracked.name)
         # Another connector could reuse a finished request's pages, so save them only when alone.
         if self.trust.alone and (rest := self._saves.unsaved_end(tracked)):
             self._ended.append((tracked, tables, rest))
@@ -326,6 +329,13 @@ class Scheduler:
         """Processes the loads that have failed, which vLLM names by request or by page."""
         if requests or pages:
             self._loads.on_failures(self._tracked.values(), requests, pages)
+
+    def on_ended_loads(self, requests: Collection[str]) -> None:
+        """Processes the asynchronous loads that have ended on all workers, well or badly."""
+        for name in sorted(requests):
+            # In a MultiConnector, some of the loads are those of other connectors.
+            if (tracked := self._tracked.get(name)) is not None and tracked.has_loaded:
+                self.stalls.on_load_end(tracked)
 
     def take_stats(self) -> Stats | None:
         """Returns and resets the scheduler's counters.
