@@ -61,6 +61,8 @@ class JournalProcess:
         self._folder = folder
         self._command = [_interpreter(), "-S", _PROGRAM, str(folder), *_module_path()]
         self._child: _Child | None = None
+        # Requests without a process repeat the reason for its end, since any thread may report it.
+        self._why_ended = "its process has ended"
         # These are the journal's checksums after the last confirmed and the last attempted commit.
         # A process that dies during a commit leaves either one.
         self._confirmed = self._attempted = b""
@@ -155,7 +157,7 @@ class JournalProcess:
         If `patient` is true, the reply may take any time.
         """
         if (child := self._child) is None:
-            raise JournalFailed(self._folder, "its process has ended")
+            raise JournalFailed(self._folder, self._why_ended)
         try:
             child.send(request, None if patient else _SILENT_S)
             kind, parts = child.receive(room)
@@ -164,13 +166,16 @@ class JournalProcess:
                 kind, parts = child.receive(room)
         except (EOFError, OSError) as error:
             why = "it does not answer" if isinstance(error, TimeoutError) else child.why_ended()
-            self.close()
-            raise JournalFailed(self._folder, why) from None
+            raise self._end_with(why) from None
         if kind == messages.DONE:
             return parts
-        if kind == messages.BROKEN:
-            self.close()
-        raise JournalFailed(self._folder, os.fsdecode(bytes(parts[0] or b"")))
+        why = os.fsdecode(bytes(parts[0] or b""))
+        raise self._end_with(why) if kind == messages.BROKEN else JournalFailed(self._folder, why)
+
+    def _end_with(self, why: str) -> JournalFailed:
+        self._why_ended = why
+        self.close()
+        return JournalFailed(self._folder, why)
 
 
 class _Child:

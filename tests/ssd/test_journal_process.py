@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from ssd_blocks import SPEC, held, names, put
 
 import kvstore
 from kvstore import DiskUnavailable, journal
+from kvstore.journal_process.handle import JournalFailed, JournalProcess
 
 opened = partial(kvstore.open, SPEC, dram="4MiB", ssd_capacity="32MiB", timeout_s=30)
 PREAMBLE = """
@@ -152,6 +153,15 @@ def test_the_only_journal_fails_the_start_with_an_error(disk, tmp_path, monkeypa
     with pytest.raises(DiskUnavailable, match="SIGBUS"):
         opened(ssd=disk)
     assert disk not in journal_processes()
+
+
+def test_each_restoring_thread_learns_why_the_process_has_ended(disk, tmp_path, monkeypatch):
+    patch_journal_processes(monkeypatch, tmp_path, CUTS_BEFORE.format("pieces"))
+    with closing(JournalProcess(disk)) as process:
+        process.open(journal.ROOM_BYTES)
+        for _ in range(2):
+            with pytest.raises(JournalFailed, match="SIGBUS"):
+                process.next_piece(0, 0, 4096, memoryview(bytearray(4096)))
 
 
 def test_a_journal_that_hangs_at_the_start_fails_it(disk, monkeypatch):
