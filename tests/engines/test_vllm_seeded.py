@@ -72,6 +72,10 @@ def test_a_load_gives_way_only_if_loads_have_filled_the_cache(
     assert rounds[-4:] == [[0, starts]] * 4
 
 
+def test_the_pages_reserved_for_a_request_do_not_block_its_own_second_load(rig, node):
+    assert rig("load_after_a_drop", "full", node.address) == [320]
+
+
 def test_decoded_tokens_are_saved_in_batches_and_the_next_turn_hits_them_all(rig, node):
     assert rig("long_answers", "full", node.address, False) == {
         "at its limit": [3, 0, 512],

@@ -511,5 +511,34 @@ def crowded_loads(case, address, way, fewest_pages):
     return rounds
 
 
+def load_after_a_drop(case, address):
+    """Offers a load to a request that has given up its pages, and returns the tokens accepted.
+
+    The offer stands for that of the next connector in a MultiConnector.
+    """
+    options = case.options | {"scheduling_policy": "priority", "scheduler_reserve_full_isl": False}
+    engine = Trial(case._replace(options=options), address, 0)
+    engine.check_order, engine.faulty = lambda _: None, False
+    first, second, scheduler = [10] * 371, [11] * 243, engine.scheduler
+    engine.send(first, 1)
+    engine.send(second, 1)
+    engine.settle()
+    engine.reset()
+    pool = scheduler.kv_cache_manager.block_pool
+    pool.get_new_blocks(pool.get_num_free_blocks() - 9)
+    request = scheduler.requests[engine.send(first, 1, priority=1)]
+    with mock.patch.object(engine, "due", return_value=engine.now + 2 * LATE_STEPS):
+        engine.step()
+    engine.send(second + [9] * 200, 1)
+    for _ in range(100):
+        if request.num_computed_tokens:
+            engine.step()
+    scheduler.connector.get_num_new_matched_tokens = lambda *_: (320, True)
+    scheduler.connector.update_state_after_alloc = accepted = mock.Mock()
+    for _ in range(20):
+        engine.step()
+    return [call.args[2] for call in accepted.call_args_list if call.args[0] is request]
+
+
 if __name__ == "__main__":
     rig.main(globals())

@@ -43,6 +43,7 @@ class Events(Protocol):
 class Allocations(Protocol):
     """An observer of the requests for pages that vLLM's scheduler makes."""
 
+    def has_loaded(self, request: Any) -> bool: ...
     def on_allocation(self, manager: Any, request: Any, *, granted: bool, idle: bool) -> None: ...
 
 
@@ -96,10 +97,15 @@ def watch_allocations(block_pool: Any, observer: Allocations) -> None:
 def _with_allocation(
     plain: Callable[..., Any], manager: Any, request: Any, *given: Any, **named: Any
 ) -> Any:
+    if (observer := _allocations.get(manager.block_pool)) is None:
+        return plain(manager, request, *given, **named)
+    idle = not named.get(internals.BESIDE_RUNNING, True)
+    # After a lost load, another connector may offer one. vLLM would refuse it for ever, because it
+    # counts the pages that are reserved for this very request against it.
+    if idle and observer.has_loaded(request):
+        named[internals.RESERVED_PAGES] = 0
     pages = plain(manager, request, *given, **named)
-    if (observer := _allocations.get(manager.block_pool)) is not None:
-        idle = not named.get(internals.BESIDE_RUNNING, True)
-        observer.on_allocation(manager, request, granted=pages is not None, idle=idle)
+    observer.on_allocation(manager, request, granted=pages is not None, idle=idle)
     return pages
 
 

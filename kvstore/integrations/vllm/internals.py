@@ -73,8 +73,9 @@ def check_scheduler() -> None:
     for name in ("kv_connector_block_state", "new_block_ids_to_zero", "kv_cache_block_copies"):
         _require_field("vllm.v1.core.sched.output", "SchedulerOutput", name)
     _require_field(SHARE_REQUEST.module, "MultiKVConnectorMetadata", "metadata")
-    if BESIDE_RUNNING not in inspect.signature(ALLOCATE_PAGES.find()[1]).parameters:
-        raise AttributeError(f"{ALLOCATE_PAGES.name} has no {BESIDE_RUNNING}")
+    for name in (BESIDE_RUNNING, RESERVED_PAGES):
+        if name not in inspect.signature(ALLOCATE_PAGES.find()[1]).parameters:
+            raise AttributeError(f"{ALLOCATE_PAGES.name} has no {name}")
     if _since(36):
         _require_field("vllm.v1.core.sched.output", "SchedulerOutput", "mamba_prefill_checkpoints")
     media = SimpleNamespace(identifier="id", mm_position=SimpleNamespace(offset=0, length=1))
@@ -135,6 +136,7 @@ RESET_BLOCK_POOL: Final = Method("vllm.v1.core.block_pool", "BlockPool", "reset_
 ALLOCATE_PAGES: Final = Method("vllm.v1.core.kv_cache_manager", "KVCacheManager", "allocate_slots")
 # This argument of `ALLOCATE_PAGES` is False if a waiting request asks while no request is running.
 BESIDE_RUNNING: Final = "has_scheduled_reqs"
+RESERVED_PAGES: Final = "reserved_blocks"  # This one counts the pages that a load must leave free.
 PAUSE_WORKER: Final = _worker("WorkerBase", "synchronize_device")
 EXECUTE_MODEL: Final = _worker("WorkerWrapperBase", "execute_model")
 LOAD_ADAPTER: Final = Method("vllm.lora.worker_manager", "WorkerLoRAManager", "_load_adapter")

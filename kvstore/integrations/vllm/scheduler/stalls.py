@@ -29,7 +29,8 @@ class Stalls:
 
     def __init__(self) -> None:
         # The loads of these requests have ended, and vLLM has not given them pages since then.
-        self._loaded: dict[str, Tracked] = {}
+        # The value is None once a request has given up its pages.
+        self._loaded: dict[str, Tracked | None] = {}
         self._stalled_s: float | None = None  # Since this time, nothing could start or run.
         self._warnings = Throttle()
 
@@ -40,6 +41,10 @@ class Stalls:
     def leave(self, name: str) -> None:
         """Records that a request has ended."""
         self._loaded.pop(name, None)
+
+    def has_loaded(self, request: Any) -> bool:
+        """Returns whether the request's load has ended, and it has got no pages since then."""
+        return request.request_id in self._loaded
 
     def on_allocation(self, manager: Any, request: Any, *, granted: bool, idle: bool) -> None:
         """Takes the result of a request for pages. `idle` says that no request is running."""
@@ -53,14 +58,16 @@ class Stalls:
             self._make_room(manager, request.request_id)
 
     def _make_room(self, manager: Any, wanted_by: str) -> None:
-        if (name := next((of for of in reversed(self._loaded) if of != wanted_by), None)) is None:
+        holders = (each for each in reversed(self._loaded.values()) if each is not None)
+        if (tracked := next((each for each in holders if each.name != wanted_by), None)) is None:
             return
-        tracked = self._loaded.pop(name)
+        # The wait begins anew, so that pages which are only late cost one load at a time.
+        self._loaded[tracked.name] = self._stalled_s = None
         tracked.load.is_whole = False
         internals.drop_loaded_pages(manager, tracked.request)
         if self._warnings.due("stall"):
             _log.warning(
                 "loaded KV has filled vLLM's cache so that no request could start; request %s "
                 "gives up its pages and computes its prompt",
-                name,
+                tracked.name,
             )
