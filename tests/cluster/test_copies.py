@@ -408,7 +408,8 @@ def test_replicate_does_not_keep_refilling_a_small_destination(pool, set_timing)
     store = pool.store()
     put(store, 0, 256, node=source.address)
     assert store.replicate(keys_of(store, 0, 256), node=small.address, timeout=8) < 256
-    assert pool.copied("request") < 32 * MIB
+    # Two rounds copy up to 32 MiB. A block is also copied again if it leaves before it is seen.
+    assert pool.copied("request") < 40 * MIB
 
 
 @pytest.mark.slow

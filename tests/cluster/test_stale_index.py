@@ -124,11 +124,12 @@ def test_the_removal_of_a_client_of_wire_1_waits_too(tmp_path, set_timing):
         raw.Client(node.address, b"") as old,
         ThreadPoolExecutor(1) as thread,
     ):
+        old.put([raw.key(1)], [bytes(64)])  # Otherwise the node has nothing to report.
         link.freeze()
         removed = thread.submit(old.line.ask, "Apply", "Applied", operation=0, keys=[raw.key(1)])
         assert not wait([removed], 0.2).done
         link.thaw()
-        assert removed.result().count == 0
+        assert removed.result().count == 1
 
 
 def test_a_stalled_master_delays_only_the_first_removal(tmp_path, set_timing):
