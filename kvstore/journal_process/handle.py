@@ -61,7 +61,7 @@ class JournalProcess:
         self._folder = folder
         self._command = [_interpreter(), "-S", _PROGRAM, str(folder), *_module_path()]
         self._child: _Child | None = None
-        # Requests without a process repeat the reason for its end, since any thread may report it.
+        # This is why the process ended. Later requests raise it, so all threads see the cause.
         self._why_ended = "its process has ended"
         # These are the journal's checksums after the last confirmed and the last attempted commit.
         # A process that dies during a commit leaves either one.

@@ -100,8 +100,8 @@ def _with_allocation(
     if (observer := _allocations.get(manager.block_pool)) is None:
         return plain(manager, request, *given, **named)
     idle = not named.get(internals.BESIDE_RUNNING, True)
-    # After a lost load, another connector may offer one. vLLM would refuse it for ever, because it
-    # counts the pages that are reserved for this very request against it.
+    # Another connector may offer a load to a request whose first load was dropped. vLLM could
+    # refuse it for ever, because it counts the request's own reserved pages as unavailable.
     if idle and observer.has_loaded(request):
         named[internals.RESERVED_PAGES] = 0
     pages = plain(manager, request, *given, **named)

@@ -61,7 +61,7 @@ class Stalls:
         holders = (each for each in reversed(self._loaded.values()) if each is not None)
         if (tracked := next((each for each in holders if each.name != wanted_by), None)) is None:
             return
-        # The wait begins anew, so that pages which are only late cost one load at a time.
+        # Restart the timer, because vLLM may still free pages and make further drops needless.
         self._loaded[tracked.name] = self._stalled_s = None
         tracked.load.is_whole = False
         internals.drop_loaded_pages(manager, tracked.request)
