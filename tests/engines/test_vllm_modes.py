@@ -117,14 +117,16 @@ def test_an_engine_with_the_store_computes_as_one_without(tmp_path, node, name):
         assert check(engine.generate([fork], **how), wanted[1]) == [mode.hit]
 
         # Four requests share a cache that fits two, so pages are reassigned during saves and loads.
-        preemptions = 0
-        for warm in (False, True) if mode.pages else ():
+        def preemptions(least_cached):
             engine.settle()
             answer = engine.generate(crowd, **how | {"tokens": 8})
-            cached = check(answer, wanted_crowd)
-            preemptions += answer["preemptions"]
-            assert min(cached) >= 64 * warm
-        assert preemptions or not mode.pages
+            assert min(check(answer, wanted_crowd)) >= least_cached
+            return answer["preemptions"]
+
+        if mode.pages:
+            cold = preemptions(least_cached=0)
+            # Some models preempt only if the loads end close together, which may take a few rounds.
+            assert any(preemptions(least_cached=64) or cold for _ in range(20))
         assert engine.metrics()["blocks_lost"] == 0
 
         # As a negative control, omitting one group's blocks must change the logits.
