@@ -15,28 +15,29 @@ struct WithheldSlots {
 
 }  // namespace
 
-bool Compactor::free_frame(SizeClass size_class) {
+bool Compactor::free_frame(SizeClass size_class, bool moves_kept) {
   const uint64_t hole_bytes = pool_.holes()[size_class];
   for (const uint32_t frame : pool_.frames_with_holes(size_class)) {
     const std::vector<Pool::Occupant> occupants = pool_.occupants(frame);
-    if (!can_move(occupants, hole_bytes)) continue;
+    if (!can_move(occupants, hole_bytes, moves_kept)) continue;
     WithheldSlots withheld{pool_, pool_.take_holes(frame, size_class)};
     withheld.slots.reserve(withheld.slots.size() + occupants.size());
-    return std::ranges::all_of(occupants,
-                               [&](const auto& one) { return move(one, &withheld.slots); });
+    return std::ranges::all_of(
+        occupants, [&](const auto& one) { return move(one, moves_kept, &withheld.slots); });
   }
   return false;
 }
 
 // Returns whether the blocks of one 2 MiB frame can be moved out. They must all be movable, and there
 // must be enough free space elsewhere.
-bool Compactor::can_move(const std::vector<Pool::Occupant>& occupants, uint64_t hole_bytes) const {
+bool Compactor::can_move(const std::vector<Pool::Occupant>& occupants, uint64_t hole_bytes,
+                         bool moves_kept) const {
   uint64_t outside = 0;
   for (const Pool::Occupant& occupant : occupants) {
     if (occupant.entry == kNoEntry) return false;
     const auto [stripe, id] = stripes_.lock_entry(occupant.entry);
     const Entry& entry = stripe->entry(id);
-    if (!entry.live() || entry.slot != occupant.slot || !entry.movable()) return false;
+    if (!entry.live() || entry.slot != occupant.slot || !entry.movable(moves_kept)) return false;
     const SlotHeader& header = stripe->header(id);
     // A large block can span several 2 MiB frames. It must move as a whole, so it needs extra free
     // space.
@@ -46,10 +47,10 @@ bool Compactor::can_move(const std::vector<Pool::Occupant>& occupants, uint64_t 
   return !occupants.empty() && kFrameBytes + outside / 2 <= hole_bytes;
 }
 
-bool Compactor::move(const Pool::Occupant& occupant, std::vector<SlotId>* left) {
+bool Compactor::move(const Pool::Occupant& occupant, bool moves_kept, std::vector<SlotId>* left) {
   auto [stripe, id] = stripes_.lock_entry(occupant.entry);
   const Entry& entry = stripe->entry(id);
-  if (!entry.live() || entry.slot != occupant.slot || !entry.movable()) return false;
+  if (!entry.live() || entry.slot != occupant.slot || !entry.movable(moves_kept)) return false;
   const uint64_t length = stripe->header(id).length;
   const Extents from = pool_.extents(entry.slot, length);
   const auto to = pool_.take_in(entry.size_class, length);
@@ -69,7 +70,7 @@ bool Compactor::move(const Pool::Occupant& occupant, std::vector<SlotId>* left) 
   });
   const bool live = entry.live();
   table_.release(stripe, id);
-  if (!live || !entry.movable()) {
+  if (!live || !entry.movable(moves_kept)) {
     pool_.free(to->slot);
     return false;
   }

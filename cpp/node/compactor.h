@@ -12,12 +12,14 @@ class Compactor {
   Compactor(Segment& segment, Pool& pool, const Stripes& stripes, BlockTable& table)
       : segment_(segment), pool_(pool), stripes_(stripes), table_(table) {}
   // Empties one 2 MiB frame of this size class by moving its blocks elsewhere. Returns false if the
-  // blocks are in use, or if too few slots are free.
-  bool free_frame(SizeClass size_class);
+  // blocks are in use, or if too few slots are free. A block with a persistent pin moves only if
+  // `moves_kept` is true.
+  bool free_frame(SizeClass size_class, bool moves_kept);
 
  private:
-  bool can_move(const std::vector<Pool::Occupant>& occupants, uint64_t hole_bytes) const;
-  bool move(const Pool::Occupant& occupant, std::vector<SlotId>* left);
+  bool can_move(const std::vector<Pool::Occupant>& occupants, uint64_t hole_bytes,
+                bool moves_kept) const;
+  bool move(const Pool::Occupant& occupant, bool moves_kept, std::vector<SlotId>* left);
 
   Segment& segment_;
   Pool& pool_;

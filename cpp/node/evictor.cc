@@ -37,7 +37,9 @@ Evictor::Evictor(Segment& segment, Pool& pool, const Stripes& stripes,
 std::optional<Pool::Taken> Evictor::take_slot(uint64_t length, const EvictionLimits& limits) {
   while (true) {
     auto taken = pool_.take(length);
-    if (taken || !evict_for(shape_of(length), limits)) return taken;
+    if (taken) return taken;
+    const Shape shape = shape_of(length);
+    if (!evict_for(shape, limits) && !evict_around_kept_pins(shape, limits)) return std::nullopt;
   }
 }
 
@@ -79,15 +81,19 @@ std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t l
   }
 }
 
+// Evicting is pointless if the new block cannot fit beside the leased and pinned blocks.
+bool Evictor::fits_beside_busy_blocks(const Shape& shape) const {
+  return static_cast<int64_t>(shape_bytes(shape)) + table_.busy_bytes() -
+             table_.soft_pins().bytes() <=
+         static_cast<int64_t>(pool_.capacity_bytes());
+}
+
 // Frees one block or one 2 MiB frame, to help make room for a new block. Returns false if nothing
 // can be freed, for example because all blocks are leased or pinned.
 bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   const int64_t soft_bytes = table_.soft_pins().bytes();
   if (growing() || (table_.num_evictable() == 0 && soft_bytes == 0)) return false;
-  // Evicting is pointless if the new block cannot fit beside the leased and pinned blocks.
-  if (static_cast<int64_t>(shape_bytes(shape)) + table_.busy_bytes() - soft_bytes >
-      static_cast<int64_t>(pool_.capacity_bytes()))
-    return false;
+  if (!fits_beside_busy_blocks(shape)) return false;
   if (evict_over_quota(shape, limits) || evict_by_plan(shape, limits) ||
       evict_around_soft_pins(shape, limits))
     return true;
@@ -120,7 +126,7 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
 
 // Tries to free 2 MiB by defragmenting the slots of other sizes. Returns kStuck if plenty of space
 // is free but cannot be defragmented. Evicting more blocks of those sizes would then not help.
-Evictor::Compacted Evictor::compact_for(const Shape& shape) {
+Evictor::Compacted Evictor::compact_for(const Shape& shape, bool moves_kept) {
   constexpr uint64_t kStuckBytes = 3 * kFrameBytes;
   Pool::Holes spare = pool_.holes();
   spare[shape.size_class] = 0;
@@ -131,7 +137,7 @@ Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
     if (spare[size_class] < kFrameBytes) continue;
     const uint64_t before = pool_.holes()[size_class];
-    if (compactor_.free_frame(size_class) && pool_.holes()[size_class] < before)
+    if (compactor_.free_frame(size_class, moves_kept) && pool_.holes()[size_class] < before)
       return Compacted::kFrameFreed;
   }
   return std::ranges::max(spare) < kStuckBytes ? Compacted::kTooFewHoles : Compacted::kStuck;
@@ -165,6 +171,17 @@ bool Evictor::evict_around_soft_pins(const Shape& shape, const EvictionLimits& l
   const Compacted compacted = compact_for(shape);
   if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
   return evict_one({.limit = limits.stamp, .any_size = true}, limits).has_value();
+}
+
+// Persistent pins can occupy every frame too. This evicts the oldest blocks of any size until the
+// rest of one frame fits into their holes, and returns whether it has emptied that frame.
+bool Evictor::evict_around_kept_pins(const Shape& shape, const EvictionLimits& limits) {
+  if (!limits.moves_kept || growing() || !fits_beside_busy_blocks(shape)) return false;
+  do {
+    const Compacted compacted = compact_for(shape, true);
+    if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
+  } while (evict_one({.limit = limits.stamp, .any_size = true}, limits));
+  return false;
 }
 
 void Evictor::keep_room_for_new_blocks(const Tenant* tenant) {

@@ -21,6 +21,9 @@ struct EvictionLimits {
   bool only_demotes = false;  // If true, a victim that the SSD tier refuses stays in DRAM.
   // If true, no soft pin ends for this block, which is only a further replica.
   bool spares_soft_pins = false;
+  // If true, blocks with a persistent pin may be moved when nothing else makes room. The caller must
+  // hold back other puts, which would fill the holes that this needs.
+  bool moves_kept = false;
 };
 
 // These counters only increase. wire::Outcomes says what they count.
@@ -62,11 +65,13 @@ class Evictor {
                                                const EvictionLimits& limits);
   bool evict_for(const Shape& shape, const EvictionLimits& limits);
   enum class Compacted : uint8_t { kFrameFreed, kTooFewHoles, kStuck };
-  Compacted compact_for(const Shape& shape);
+  Compacted compact_for(const Shape& shape, bool moves_kept = false);
   bool evict_over_quota(const Shape& shape, const EvictionLimits& limits,
                         bool spares_retained = false);
   bool evict_by_plan(const Shape& shape, const EvictionLimits& limits);
   bool evict_around_soft_pins(const Shape& shape, const EvictionLimits& limits);
+  bool evict_around_kept_pins(const Shape& shape, const EvictionLimits& limits);
+  bool fits_beside_busy_blocks(const Shape& shape) const;
   // In the next two methods, a null `tenant` stands for the whole pool.
   void keep_room_for_new_blocks(const Tenant* tenant);
   bool end_soft_pin(const Tenant* tenant, Stamp limit);

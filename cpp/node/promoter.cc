@@ -226,9 +226,11 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
     const bool over = limits.passed() || limits.stopped();
     const bool overdue = promotion->restores_pin || demotion_is_overdue(began, limits.deadline);
     const uint64_t catch_ups = blocks_.tier_index.status().catch_ups;
-    auto slot =
-        blocks_.evictor.take_slot(nullptr, promotion->block.record.length,
-                                  {promotion->restores_pin ? kNoStamp : promotion->stamp, overdue});
+    const EvictionLimits eviction{
+        .stamp = promotion->restores_pin ? kNoStamp : promotion->stamp,
+        .unwritten = overdue,
+        .moves_kept = promotion->restores_pin && blocks_.pins_lack_room.load()};
+    auto slot = blocks_.evictor.take_slot(nullptr, promotion->block.record.length, eviction);
     if (slot) promotion->slot = std::move(*slot);
     if (slot || over) return slot.has_value();
     const TierIndex& tier = blocks_.tier_index;

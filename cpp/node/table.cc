@@ -295,7 +295,7 @@ void BlockTable::release(const LockedStripe& stripe, uint32_t id) {
 
 SlotId BlockTable::move(const LockedStripe& stripe, uint32_t id, SlotId to) {
   Entry& entry = stripe->entry(id);
-  require(entry.live() && entry.movable(), "only a movable block is moved");
+  require(entry.live() && entry.movable(true), "only a movable block is moved");
   const SlotHeader& from = stripe->header(id);
   pool_.commit(to, entry.key, from.length, from.content_id, stripe->ref(id));
   if (entry.busy()) order_.count_busy(stripe, id, -1);

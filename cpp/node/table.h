@@ -216,7 +216,7 @@ class BlockTable {
   // ---- for the evictor, the compactor, the replicas and the scrubber
   // Moves a block to a new slot, into which the caller has already copied the data. Returns the old
   // slot, which the caller must free.
-  // REQUIRES: both slots have the same size class, and the block is movable.
+  // REQUIRES: both slots have the same size class, and the block has no lease or timed pin.
   SlotId move(const LockedStripe& stripe, uint32_t id, SlotId to);
   // Leases a block without updating its last-access time.
   void lease(const LockedStripe& stripe, uint32_t id);

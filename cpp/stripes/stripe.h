@@ -90,8 +90,11 @@ struct Entry {
   bool live() const { return has(kInUse) && !has(kDoomed); }
   bool pinned() const { return num_pins > 0 || has(kKept | kSoftPinned); }
   bool busy() const { return num_leases > 0 || pinned(); }
-  // Returns whether nothing but a soft pin holds the block, which may then leave its slot.
-  bool movable() const { return num_leases == 0 && num_pins == 0 && !has(kKept); }
+  // Returns whether nothing but a soft pin holds the block, which may then leave its slot. With
+  // `even_if_kept`, a persistent pin does not count either, because it refers to no slot.
+  bool movable(bool even_if_kept = false) const {
+    return num_leases == 0 && num_pins == 0 && (even_if_kept || !has(kKept));
+  }
   bool has(uint8_t flag) const { return (flags & flag) != 0; }
   std::span<const uint32_t> parts() const {
     return {num_parts > 1 ? many_parts : &one_part, num_parts};

@@ -252,6 +252,38 @@ def test_puts_during_a_restart_cost_no_pin(cluster, way, pins, puts):
         assert pinned_at(cluster, node) == pins[0]
 
 
+@pytest.mark.parametrize(
+    ("pins", "filler_bytes"),  # `pins` gives the number of blocks for each size.
+    [
+        ({4096: 200, MIB: 4}, 4096),
+        ({4096: 1000, 65536: 32, MIB: 6}, 4096),
+        ({4096: 200, 65536: 64, MIB: 4}, 65536),
+    ],
+)
+def test_restored_pins_of_one_size_leave_room_for_the_others(cluster, pins, filler_bytes):
+    node, random = cluster.node("a", ssd=True, pin_fraction=1.0), np.random.default_rng(0)
+    values = {
+        f"{size}-{i}": random.bytes(size) for size, count in pins.items() for i in range(count)
+    }
+    with sized_store(cluster, node, None, "pinned") as store:
+        assert store.put(list(values), list(values.values()), chain=False).ok
+        assert store.pin(list(values), keep=True) == len(values)
+    restart_without_a_master(cluster, node)
+    with sized_store(cluster, node, filler_bytes) as store:
+        batches = [put_new(store, MIB // filler_bytes, filler_bytes) for _ in range(16)]
+        # Uses in random order spread the oldest blocks, and so the pins, over the whole pool.
+        for keys in np.split(random.permutation(np.concatenate(batches)), 16):
+            store.put(keys, np.zeros((len(keys), filler_bytes), np.uint8), chain=False)
+    cluster.masters[0].start()
+    cluster.wait_for(node)
+    with sized_store(cluster, node, None, "pinned") as store:
+        assert store.usage().pinned_blocks == len(values)
+        loaded = [bytearray(len(value)) for value in values.values()]
+        assert store.get(list(values), loaded).ok
+        assert loaded == list(values.values())
+        store.audit()
+
+
 def test_pins_that_no_longer_fit_cost_neither_other_pins_nor_puts(cluster):
     node = cluster.node("a", ssd=True, pin_fraction=1.0)
     with sized_store(cluster, node, None, "pinned") as store:
