@@ -290,8 +290,9 @@ uint64_t SsdTier::load_and_pin(KeySpan keys, const Namespace& space, bool* may_w
     });
     if (settled > 0) moved_at = monotonic_now();
     if (monotonic_now() - moved_at > kPinRoomWait) *may_wait = false;
-    if (left.empty() || must_end_restore() || (settled == 0 && !*may_wait))
-      return lost + left.size();
+    // Only a pass that holds back puts may defragment the pool, so every batch gets one.
+    const bool gives_up = settled == 0 && !*may_wait && holds_puts->load();
+    if (left.empty() || must_end_restore() || gives_up) return lost + left.size();
     holds_puts->store(true);
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
   }
