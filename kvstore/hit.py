@@ -201,7 +201,8 @@ class Hit:
         """Releases the lease, and returns whether it was still valid.
 
         Raises BufferError if an array still points into the leased memory (see `views`). In that
-        case the lease lasts until the array is freed.
+        case the lease lasts until the array is freed. `torch.frombuffer` and `np.ndarray` do not
+        hold the buffer that they are given, so their arrays go unnoticed: drop them first.
         """
         return self._leave(quiet=False)
 

@@ -16,6 +16,8 @@ namespace {
 // This struct keeps blocks leased while Python reads them through memoryviews. The lease ends once
 // the lookup's result is closed and all its memoryviews are released.
 struct ViewHold {
+  // This keeps a closed store's pool mapped even after the lease, because some arrays point into a
+  // view without holding its buffer.
   std::shared_ptr<Transport> store;
   std::shared_ptr<LeaseBatch> leases;
   pid_t pid;
