@@ -182,12 +182,16 @@ def test_a_put_cut_at_any_byte_stores_all_or_nothing_of_a_block(
     node = nodes.take(dram=8 * MIB)
     given = blocks(range(COUNT), size)
     seen: set[Status] = set()
-    with relayed(node, timeout_s=5) as (relay, store), connected(node, ANY) as other:
+    with (
+        relayed(node, timeout_s=5, match_timeout_s=5) as (relay, store),
+        connected(node, ANY) as other,
+    ):
         store.usage()  # This call opens a connection.
         total = sum(passing(relay, lambda: call(store, given)).values())
         assert other.exists(names(COUNT)).all()
         assert total > given.nbytes
-        for place in places(total, 100):
+        # The last call stays whole, even if the client sends other messages beside it.
+        for place in [*places(total, 100), 2 * total]:
             other.clear()
             # This match makes the client reconnect.
             assert store.match_prefix(names(COUNT)).blocks == 0
@@ -218,13 +222,17 @@ def test_a_get_cut_at_any_byte_gives_right_bytes_or_none(
 ) -> None:
     node = nodes.take(dram=8 * MIB)
     seen: set[Status] = set()
-    with relayed(node, timeout_s=5) as (relay, store), connected(node, ANY) as other:
+    with (
+        relayed(node, timeout_s=5, match_timeout_s=5) as (relay, store),
+        connected(node, ANY) as other,
+    ):
         assert other.put(names(COUNT), blocks(range(COUNT), size)).ok
         store.usage()
         got = np.full((COUNT, size), 0xAB, np.uint8)
         total = sum(passing(relay, lambda: call(store, got)).values())
         assert np.array_equal(got, blocks(range(COUNT), size))
-        for place in places(total, 100):
+        # The last call stays whole, even if the client sends other messages beside it.
+        for place in [*places(total, 100), 2 * total]:
             assert store.match_prefix(names(COUNT)).blocks == COUNT
             got[:] = 0xAB
             relay.cut_after(place)
