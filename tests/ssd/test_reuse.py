@@ -42,7 +42,9 @@ def test_used_blocks_stay_in_place_while_their_neighbours_go(opened, tmp_path, d
         assert store.exists(used).all()
         # Old blocks may linger in up to a sixteenth of the tier.
         assert store.exists(first[1:-80:2]).mean() < 0.25
-        assert store.exists(later[-250 * disks :]).all()
+        assert store.exists(later).sum() >= 250 * disks
+        # While one disk is slow, the other takes all writes, and so evicts newer blocks.
+        assert store.exists(later[-250:]).all()
         assert store.usage().ssd_written_bytes <= len(first + later) * BLOCK
         assert store.usage().ssd_read_bytes == 0
         store.audit()
