@@ -29,6 +29,12 @@ def values_at(nodes, key):
     return found
 
 
+def wait_until_serving(node):
+    """A node that returns hides the objects of upserting tenants until a master has answered it."""
+    with client(node.address) as direct:
+        until(lambda: direct.put("probe", b"1") == 0 and direct.get("probe") == b"1", 30)
+
+
 def at(node, **more):
     return ReplicateConfig(preferred_segment=node.address, **more)
 
@@ -198,6 +204,7 @@ def test_upserts_fail_while_a_node_may_come_back_with_an_older_value(
         else:
             holder.start()
         until(lambda: store.upsert("key", b"new") == 0, 60)
+    wait_until_serving(holder)
     assert set(values_at([*cluster.nodes, holder], "key")) == {b"", b"new"}
     if away == "paused":
         assert values_at([holder], "other") == [b"stays"]
@@ -223,6 +230,7 @@ def test_a_forgotten_node_comes_back_without_its_objects_if_it_has_missed_upsert
         if upserts:
             until(lambda: stranger.upsert("key", b"new") == 0, 30)
         holder.resume() if keeps == "running" else holder.start()
+        wait_until_serving(holder)
         store = cluster.store()
         until(lambda: read(store, 1) == 16, 30)  # The node keeps the blocks of other namespaces.
         assert stranger.get("key") == (b"new" if upserts else b"old")
