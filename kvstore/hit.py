@@ -201,8 +201,9 @@ class Hit:
         """Releases the lease, and returns whether it was still valid.
 
         Raises BufferError if an array still points into the leased memory (see `views`). In that
-        case the lease lasts until the array is freed. `torch.frombuffer` and `np.ndarray` do not
-        hold the buffer that they are given, so their arrays go unnoticed: drop them first.
+        case the lease lasts until the array is freed. An array from `np.ndarray(buffer=view)` keeps
+        the lease too, but raises nothing. A tensor from `torch.frombuffer(view)` cannot be noticed,
+        so drop it first, or make it with `torch.from_numpy(np.frombuffer(view))`.
         """
         return self._leave(quiet=False)
 

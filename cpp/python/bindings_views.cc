@@ -14,20 +14,20 @@ namespace kvstore {
 namespace {
 
 // This struct keeps blocks leased while Python reads them through memoryviews. The lease ends once
-// the lookup's result is closed and all its memoryviews are released.
+// the lookup's result is closed and all its extents are freed. An open memoryview refers to its
+// extent, and so does an array from `np.ndarray(buffer=view)`, which holds no buffer.
 struct ViewHold {
   // This keeps a closed store's pool mapped even after the lease, because some arrays point into a
   // view without holding its buffer.
   std::shared_ptr<Transport> store;
   std::shared_ptr<LeaseBatch> leases;
   pid_t pid;
+  size_t extents = 0;
   size_t exports = 0;
   bool closed = false;
-  bool ended = false;
 
   void end_if_unused() {
-    if (!closed || exports > 0 || getpid() != pid) return;
-    ended = true;
+    if (!closed || extents > 0 || leases == nullptr || getpid() != pid) return;
     store->release(*std::exchange(leases, nullptr));
   }
 };
@@ -42,24 +42,27 @@ struct ExtentObject {
 
 int extent_getbuffer(PyObject* self, Py_buffer* view, int flags) {
   auto* extent = reinterpret_cast<ExtentObject*>(self);
-  if ((*extent->hold)->ended) {
-    PyErr_SetString(PyExc_BufferError, "the lease has ended; these bytes may be another block's");
+  ViewHold& hold = **extent->hold;
+  if (hold.closed && hold.exports == 0) {
+    PyErr_SetString(PyExc_BufferError, "the hit of this view is closed; match again");
     return -1;
   }
   if (PyBuffer_FillInfo(view, self, extent->data, extent->bytes, 1, flags) != 0) return -1;
-  ++(*extent->hold)->exports;
+  ++hold.exports;
   return 0;
 }
 
 void extent_releasebuffer(PyObject* self, Py_buffer*) {
-  ViewHold& hold = **reinterpret_cast<ExtentObject*>(self)->hold;
-  --hold.exports;
-  hold.end_if_unused();
+  --(*reinterpret_cast<ExtentObject*>(self)->hold)->exports;
 }
 
 void extent_dealloc(PyObject* self) {
   PyTypeObject* const type = Py_TYPE(self);
-  delete reinterpret_cast<ExtentObject*>(self)->hold;
+  if (const auto* const hold = reinterpret_cast<ExtentObject*>(self)->hold) {
+    --(*hold)->extents;
+    (*hold)->end_if_unused();
+    delete hold;
+  }
   type->tp_free(self);
   Py_DECREF(type);
 }
@@ -84,6 +87,7 @@ py::object make_view(const std::shared_ptr<ViewHold>& hold, uint8_t* data, uint6
   if (!extent) throw py::error_already_set();
   auto* object = reinterpret_cast<ExtentObject*>(extent.ptr());
   object->hold = new std::shared_ptr<ViewHold>(hold);
+  ++hold->extents;
   object->data = data;
   object->bytes = static_cast<Py_ssize_t>(bytes);
   return py::reinterpret_steal<py::object>(PyMemoryView_FromObject(extent.ptr()));
@@ -218,8 +222,8 @@ class Leases {
     return {reinterpret_cast<const char*>(&ticket), sizeof ticket};
   }
 
-  // Releases the lease, and returns whether it was still valid. If memoryviews are still open, the
-  // lease lasts until they are closed. This may be called after the store is closed.
+  // Releases the lease, and returns whether it was still valid. If extents are still in use, the
+  // lease lasts until they are freed. This may be called after the store is closed.
   bool release() {
     check_fork(store_->pid());
     if (released_) return held_;

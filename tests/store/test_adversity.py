@@ -144,7 +144,7 @@ async def _awaited(transfer: kvstore.Transfer[kvstore.GetResult]) -> kvstore.Get
 # ---- views, keys, parts
 
 
-def test_a_view_cannot_be_taken_anew_once_its_lease_has_ended() -> None:
+def test_a_view_cannot_be_taken_anew_once_its_hit_is_closed() -> None:
     with opened() as store:
         store.put(["a"], [b"\x07" * 4096])
         with store.match_prefix(["a"]) as hit:
@@ -154,8 +154,29 @@ def test_a_view_cannot_be_taken_anew_once_its_lease_has_ended() -> None:
             view.release()
             del view
             gc.collect()
-        with pytest.raises(BufferError, match="lease has ended"):
+        with pytest.raises(BufferError, match="hit of this view is closed"):
             memoryview(extent)
+        del extent
+
+
+@pytest.mark.parametrize("where", ["embedded", "node"])
+def test_an_array_that_holds_no_buffer_keeps_its_block(tmp_path, where):
+    with contextlib.ExitStack() as stack:
+        if where == "node":
+            node = stack.enter_context(NodeProcess(tmp_path, dram=8 * MIB))
+            store = stack.enter_context(connected(node, ANY, transport="shm"))
+        else:
+            store = stack.enter_context(opened(dram=8 * MIB))
+        assert store.put(["a"], [b"\x07" * MIB]).ok
+        with store.match_prefix(["a"]) as hit:
+            view = hit.views()[0][0]
+            array = np.ndarray(len(view), np.uint8, buffer=view)
+        assert store.remove(["a"]) == 1
+        for number in range(20):
+            assert store.put([str(number)], [bytes(MIB)]).ok
+        assert (array == 7).all()
+        del array
+        until(lambda: store.usage().leased_blocks == 0)
 
 
 def test_one_key_in_two_namespaces_is_two_blocks() -> None:
