@@ -204,6 +204,9 @@ def test_a_put_cut_at_any_byte_stores_all_or_nothing_of_a_block(
             assert set(statuses) <= {Status.OK, *LOST}
             assert relay.cuts > cuts or statuses == [Status.OK] * COUNT
             until(lambda: other.usage().granted_blocks == 0)
+            # A whole request may still wait at the node. The match reconnects the client, and any
+            # removal ends that client's late puts.
+            assert store.match_prefix(["absent"]).blocks == store.remove(["absent"]) == 0
             held = other.exists(names(COUNT)).tolist()
             got = np.zeros_like(given)
             for i, status in enumerate(other.get(names(COUNT), list(got))):
@@ -211,7 +214,7 @@ def test_a_put_cut_at_any_byte_stores_all_or_nothing_of_a_block(
                 assert not held[i] or is_block(got[i], i)
                 assert held[i] or statuses[i] is not Status.OK
                 assert not held[i] or statuses[i] in (Status.OK, Status.OUTCOME_UNKNOWN)
-            assert other.usage().slots == sum(held)
+            until(lambda held=held: other.usage().slots == sum(held))
     assert {Status.OK, Status.OUTCOME_UNKNOWN} <= seen
 
 
