@@ -134,8 +134,8 @@ kvstore_sources(control_sources
   master/name_history.cc master/named_put_relay.cc master/replica_scans.cc master/tenancy.cc
   member/agent.cc member/membership.cc member/orders.cc member/pull*.cc member/restoration.cc
   memory/host_limits.cc memory/interleave.cc memory/liveness.cc memory/pool_audit.cc memory/segment.cc
-  node/node_restart.cc node/prefetcher.cc node/scrubber.cc node/shared_copies.cc node/timed_pins.cc
-  node_client/shared_reads.cc server/requests_share.cc
+  node/node_restart.cc node/pin_room.cc node/prefetcher.cc node/scrubber.cc node/shared_copies.cc
+  node/timed_pins.cc node_client/shared_reads.cc server/requests_share.cc
   server/connection_paths.cc server/exposure.cc server/paths.cc server/peers.cc server/server.cc
   wire/resolver.cc wire/routes.cc wire/sockets.cc wire/ucx_library.cc wire/wire_tenants.cc)
 kvstore_sources(binding_sources python/*.cc)

@@ -194,7 +194,7 @@ std::string Blocks::audit(uint64_t grants, uint64_t leases) const {
     if (counted.busy_by_frame[frame] != order.frame(frame).busy.load())
       return "a frame's held blocks are miscounted";
   }
-  const uint64_t held = counted.slots + grants + replicas.num_reserved();
+  const uint64_t held = counted.slots + grants + replicas.num_reserved() + pin_room.num_slots();
   if (const uint64_t taken = pool_.usage().slots; held != taken) {
     return "table and grants hold " + std::to_string(held) + " slots, the allocator gave " +
            std::to_string(taken);

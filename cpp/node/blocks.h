@@ -7,6 +7,7 @@
 
 #include "node/eviction_hints.h"
 #include "node/options.h"
+#include "node/pin_room.h"
 #include "node/registered_prefixes.h"
 #include "node/replicas.h"
 #include "node/scrubber.h"
@@ -70,6 +71,7 @@ class Blocks {
   std::atomic<bool> awaits_kept_pool{false};
   // While this is set, new puts get no slots, because pins from before a restart wait for room.
   std::atomic<bool> pins_lack_room{false};
+  PinRoom pin_room{pool_};
   RegisteredPrefixes chains;
   Evictor evictor;
   Replicas replicas;

@@ -230,7 +230,9 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
         .stamp = promotion->restores_pin ? kNoStamp : promotion->stamp,
         .unwritten = overdue,
         .moves_kept = promotion->restores_pin && blocks_.pins_lack_room.load()};
-    auto slot = blocks_.evictor.take_slot(nullptr, promotion->block.record.length, eviction);
+    const uint64_t length = promotion->block.record.length;
+    auto slot = promotion->restores_pin ? blocks_.pin_room.take(length) : std::nullopt;
+    if (!slot) slot = blocks_.evictor.take_slot(nullptr, length, eviction);
     if (slot) promotion->slot = std::move(*slot);
     if (slot || over) return slot.has_value();
     const TierIndex& tier = blocks_.tier_index;

@@ -6,7 +6,7 @@ namespace {
 // The tier's background thread wakes at least this often.
 constexpr Nanos kMaintenanceInterval = 1'000 * kMillisecond;
 constexpr Nanos kPackTimeout = 2'000 * kMillisecond;
-// A restore of pins waits this long for puts in flight to leave room in DRAM.
+// A restore of pins waits this long for room in DRAM, which a growing pool or puts in flight may leave.
 constexpr Nanos kPinRoomWait = 2'000 * kMillisecond;
 // Quota enforcement does not evict a block for this long after an access, because a slow get may
 // still be reading the block.
@@ -247,7 +247,7 @@ void SsdTier::restore(Blocks& blocks, size_t disk, const RegionLines& lines) {
   disks_->disk(disk).restore(lines, opener_of_namespaces(blocks), indexer(blocks));
 }
 
-void SsdTier::end_restore(Blocks& blocks, Promoter& promoter) {
+void SsdTier::end_restore(Blocks& blocks, Promoter& promoter, const WarmRestart& warm_restart) {
   for (size_t disk = 0; disk < disks_->size(); ++disk)
     disks_->disk(disk).end_restore(indexer(blocks));
   for (const auto& [digest, value] : std::exchange(labels_, {})) {
@@ -261,6 +261,9 @@ void SsdTier::end_restore(Blocks& blocks, Promoter& promoter) {
     std::ranges::sort(pins_, {}, [](TierRef ref) { return std::pair(ref.generation, ref.place); });
     blocks_ = &blocks;
     promoter_ = &promoter;
+    warm_restart_ = &warm_restart;
+    room_counts_on_kept_pool_ = warm_restart.pending();
+    keep_room_for(pins_);
   }
   restore_pins();
   disks_->want_work();
@@ -268,6 +271,31 @@ void SsdTier::end_restore(Blocks& blocks, Promoter& promoter) {
 
 bool SsdTier::must_end_restore() const {
   return stopping_.load() || monotonic_now() >= save_deadline_.load();
+}
+
+// Holds DRAM for exactly those of `pins` that are not in it yet.
+// REQUIRES: pins_mutex_ is held.
+void SsdTier::keep_room_for(std::span<const TierRef> pins) {
+  std::vector<uint64_t> lengths;
+  for (const TierRef ref : pins) {
+    const auto block = find(ref, nullptr);
+    if (!block) continue;
+    const BlockName name = blocks_->tier_index.name_of(block->record);
+    if (!warm_restart_->hides_pin(name) && !blocks_->table.is_kept(name.key, name.space))
+      lengths.push_back(block->record.length);
+  }
+  PinRoom& room = blocks_->pin_room;
+  uint64_t held = room.num_slots();
+  Nanos moved_at = monotonic_now();
+  room.resize(std::move(lengths), [&] {
+    const Nanos now = monotonic_now();
+    if (const uint64_t slots = room.num_slots(); std::exchange(held, slots) != slots)
+      moved_at = now;
+    if (!blocks_->evictor.growing() || must_end_restore() || now - moved_at > kPinRoomWait)
+      return false;
+    std::this_thread::sleep_for(std::chrono::milliseconds(1));
+    return true;
+  });
 }
 
 // Loads blocks into DRAM and pins them, and returns how many stay unpinned. If puts in flight take
@@ -304,9 +332,16 @@ SsdTier::PinRestore SsdTier::restore_pins() {
   constexpr size_t kPinsAtOnce = 64;
   const std::lock_guard lock(pins_mutex_);
   if (is_cut_short_) return PinRestore::kCutShort;
-  if (pins_.empty() || blocks_ == nullptr || !disks_->on()) return PinRestore::kDone;
+  if (pins_.empty() || blocks_ == nullptr) return PinRestore::kDone;
+  const bool awaits_kept_pool = blocks_->awaits_kept_pool.load();
+  if (room_counts_on_kept_pool_ && !awaits_kept_pool) {  // That pool may have been dropped.
+    keep_room_for(pins_);
+    room_counts_on_kept_pool_ = false;
+  }
+  if (!disks_->on()) return PinRestore::kDone;
   // A hidden kept pool leaves no room, and usually holds these blocks itself.
-  if (blocks_->awaits_kept_pool.load()) return PinRestore::kAwaitsKeptPool;
+  if (awaits_kept_pool) return PinRestore::kAwaitsKeptPool;
+  const std::vector<TierRef> waiting = pins_;
   // Short blocks go first, because a block that does not fit ends its batch.
   std::map<std::pair<uint64_t, const Namespace*>, std::vector<BlockKey>> by_length;
   std::vector<TierRef> restored;
@@ -318,6 +353,8 @@ SsdTier::PinRestore SsdTier::restore_pins() {
     restored.push_back(ref);
     return true;
   });
+  if (pins_.size() == waiting.size()) return PinRestore::kDone;
+  keep_room_for(waiting);  // Some of the blocks may have been removed meanwhile.
   uint64_t lost = 0;
   bool may_wait = true;
   for (const auto& [length_and_space, keys] : by_length) {
@@ -329,6 +366,7 @@ SsdTier::PinRestore SsdTier::restore_pins() {
       if (is_cut_short_) return PinRestore::kCutShort;
     }
   }
+  keep_room_for(pins_);
   warn_of_unrestored_pins(lost);
   for (const TierRef ref : restored) disk_of(ref).set_kept(to_disk(ref), false);
   for (size_t disk = 0; !restored.empty() && disk < disks_->size(); ++disk)

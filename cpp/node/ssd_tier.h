@@ -7,6 +7,7 @@
 
 #include "disk/disks.h"
 #include "node/promoter.h"
+#include "node/warm_restart.h"
 
 namespace kvstore {
 
@@ -25,8 +26,8 @@ class SsdTier final : public Tier {
   // order and on any thread.
   void restore(Blocks& blocks, size_t disk, const RegionLines& lines);
   // Finishes the restore. Blocks that were pinned at shutdown are loaded into DRAM and pinned again
-  // once their disk is online.
-  void end_restore(Blocks& blocks, Promoter& promoter);
+  // once their disk is online. Until then, the pool keeps room for them (pin_room.h).
+  void end_restore(Blocks& blocks, Promoter& promoter, const WarmRestart& warm_restart);
   // Restores those pins now, unless a kept pool is still hidden. The tier's thread does so too. If a
   // shutdown cuts the restore short, the journal keeps the pins for the next process.
   enum class PinRestore : uint8_t { kDone, kAwaitsKeptPool, kCutShort };
@@ -78,6 +79,7 @@ class SsdTier final : public Tier {
   Regions& disk_of(TierRef ref) const;
   void evict(TierIndex& index, const Regions::Leaving& leaving);
   Regions::Know indexer(Blocks& blocks);
+  void keep_room_for(std::span<const TierRef> pins);
   uint64_t load_and_pin(KeySpan keys, const Namespace& space, bool* may_wait);
   bool must_end_restore() const;
   void stop_thread();
@@ -88,14 +90,16 @@ class SsdTier final : public Tier {
   JournalTable labels_;
   Nanos previous_start_ = 0;
   std::mutex save_mutex_;
-  std::mutex pins_mutex_;  // Guards pins_, is_cut_short_, blocks_ and promoter_.
+  std::mutex pins_mutex_;  // Guards the members from pins_ to warm_restart_.
   // Lists the blocks that were pinned at the last shutdown and still need to be pinned again.
   std::vector<TierRef> pins_;
   bool is_cut_short_ = false;
-  std::atomic<Nanos> save_deadline_{kNever};
-  // These two pointers are null until end_restore() runs.
+  bool room_counts_on_kept_pool_ = false;  // If set, a hidden kept pool's pins have got no room.
+  // These three pointers are null until end_restore() runs.
   Blocks* blocks_ = nullptr;
   Promoter* promoter_ = nullptr;
+  const WarmRestart* warm_restart_ = nullptr;
+  std::atomic<Nanos> save_deadline_{kNever};
   enum class Start : uint8_t { kHeldBack, kReleased, kServing };
   std::atomic<Start> start_{Start::kServing};
   std::atomic<bool> stopping_{false};

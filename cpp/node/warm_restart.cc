@@ -76,6 +76,11 @@ void WarmRestart::restore_namespaces() {
   }
 }
 
+bool WarmRestart::hides_pin(const BlockName& name) const {
+  const std::lock_guard lock(mutex_);
+  return pinned_.contains(name.fingerprint());
+}
+
 bool WarmRestart::note_removal(const BlockKey& key, const Namespace& space) {
   if (!pending()) return false;
   const uint64_t fingerprint = blocks_.stripes.name(key, space).fingerprint();

@@ -34,6 +34,8 @@ class WarmRestart {
   void restore_namespaces();
   bool pending() const { return blocks_.awaits_kept_pool.load(); }
   Nanos kept_at() const { return kept_at_; }  // Returns when the previous process stopped.
+  // Returns whether the hidden blocks include this one, with a persistent pin.
+  bool hides_pin(const BlockName& name) const;
   // Prevents a block from being restored, because a client is removing it. Returns true if the
   // block would have been restored with a persistent pin. Call this before BlockTable::remove().
   bool note_removal(const BlockKey& key, const Namespace& space);

@@ -117,8 +117,9 @@ void bind_disk(py::module_& m, NodeClass& node) {
       .def("ssd_end_restore",
            [](Node& self) {
              ssd_of(self);  // This call raises if the node has no SSD tier.
-             without_gil_if(true,
-                            [&] { self.ssd_tier()->end_restore(self.blocks(), self.promoter()); });
+             without_gil_if(true, [&] {
+               self.ssd_tier()->end_restore(self.blocks(), self.promoter(), self.warm_restart());
+             });
            })
       .def("ssd_save",
            [](Node& self, int64_t timeout_ns) {

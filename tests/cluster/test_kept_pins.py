@@ -3,6 +3,7 @@
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import numpy as np
 import pytest
@@ -281,6 +282,70 @@ def test_restored_pins_of_one_size_leave_room_for_the_others(cluster, pins, fill
         loaded = [bytearray(len(value)) for value in values.values()]
         assert store.get(list(values), loaded).ok
         assert loaded == list(values.values())
+        store.audit()
+
+
+@pytest.mark.parametrize("kept", ["no pool", "a pool without the pins", "a pool that expires"])
+def test_leases_in_every_frame_cost_no_restored_pin(cluster, kept):
+    node = cluster.node("a", ssd=True, kept=kept == "a pool that expires")
+    pin_new(cluster, node, 1000, 4096), pin_new(cluster, node, 4, MIB)
+    if kept == "a pool without the pins":
+        assert node.stop() == 0
+        node._options["keep_pool"] = cluster.enter_context(Holder(cluster.folder)).path
+        cluster.masters[0].kill()
+        node.start()
+        assert node.stop() == 0
+        node.start()
+    elif kept == "a pool that expires":
+        node._options["keep_pool_s"] = 0.2
+        restart_without_a_master(cluster, node)
+        until(lambda: "blocks are dropped" in node.log())
+        with sized_store(cluster, node, 4096) as store:
+            until(lambda: store.usage().slots == 1004)
+    else:
+        restart_without_a_master(cluster, node)
+    with sized_store(cluster, node, 4096) as store, ExitStack() as hits:
+        for _ in range(32):
+            keys = put_new(store, 128, 4096)
+            assert hits.enter_context(store.match_prefix(keys[:1])).blocks == 1
+        cluster.masters[0].start()
+        cluster.wait_for(node)
+        assert store.usage().pinned_blocks == 1004
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_pool_that_is_full_of_pins_of_many_sizes_gets_all_back(cluster, seed):
+    node, random, values = cluster.node("a", ssd=True), np.random.default_rng(seed), {}
+    with sized_store(cluster, node, None, "pinned") as store:
+        until(lambda: not store.usage().populating)
+        for number in range(400):
+            key, value = str(number), random.bytes(int(2 ** random.uniform(10, 19)))
+            if store.put([key], [value], chain=False).ok and store.pin([key], keep=True):
+                values[key] = value
+    assert 50 < len(values) < 400
+    assert node.stop() == 0
+    cluster.start(node)
+    with sized_store(cluster, node, None, "pinned") as store:
+        assert store.usage().pinned_blocks == store.usage().slots == len(values)
+        loaded = [bytearray(len(value)) for value in values.values()]
+        assert store.get(list(values), loaded).ok
+        assert loaded == list(values.values())
+        store.audit()
+
+
+def test_the_room_of_pins_that_were_removed_meanwhile_is_freed(cluster):
+    node = cluster.node("a", ssd=True)
+    pin_new(cluster, node, 8, MIB)
+    restart_without_a_master(cluster, node)
+    with sized_store(cluster, node, MIB, "pinned") as store:
+        assert store.usage().slots == 8
+        store.audit()
+    assert node.stop() == 0
+    cluster.masters[0].start()
+    until(lambda: succeeds(cluster.store("", "pinned", MIB, token=SECRET).clear))
+    cluster.start(node)
+    with sized_store(cluster, node, MIB, "pinned") as store:
+        assert store.usage().slots == 0
         store.audit()
 
 

@@ -86,7 +86,7 @@ struct Tiers {
     std::thread other([&] { tier.restore(node->blocks(), 0, halves[1]); });
     tier.restore(node->blocks(), 0, halves[0]);
     other.join();
-    tier.end_restore(node->blocks(), node->promoter());
+    tier.end_restore(node->blocks(), node->promoter(), node->warm_restart());
     return plan.outcome;
   }
   static std::vector<BlockMemory> memory(std::vector<uint8_t>& bytes) {

@@ -1,0 +1,35 @@
+// PinRoom holds pool slots for the persistent pins that a restarted node has yet to load from its
+// SSD. A node in a cluster serves puts before it may read its disks, and their blocks and leases
+// could otherwise leave those pins no room.
+// Threads: any, but only one at a time may call resize(). Its mutex comes before the pool's.
+#pragma once
+
+#include "memory/pool.h"
+
+namespace kvstore {
+
+class PinRoom {
+ public:
+  explicit PinRoom(Pool& pool) : pool_(pool) {}
+
+  // Waits briefly for the pool to grow. Returns false, without waiting, if it grows no more.
+  using AwaitGrowth = std::function<bool()>;
+  // Holds one slot for each of `lengths`, and frees all others. It evicts nothing, so if the free
+  // memory is too small, the longest blocks get no slot.
+  void resize(std::vector<uint64_t> lengths, const AwaitGrowth& await_growth);
+  // Hands over a slot that is held for a block of this length.
+  std::optional<Pool::Taken> take(uint64_t length);
+  uint64_t num_slots() const;
+
+ private:
+  std::vector<uint64_t> free_surplus(std::span<const uint64_t> lengths);
+  bool hold(std::span<const uint64_t> lengths, std::optional<SizeClass> size_class,
+            const AwaitGrowth& await_growth);
+  void hold_tightly(std::span<const uint64_t> lengths, const AwaitGrowth& await_growth);
+
+  Pool& pool_;
+  mutable std::mutex mutex_;
+  std::multimap<uint64_t, Pool::Taken> by_length_;
+};
+
+}  // namespace kvstore
