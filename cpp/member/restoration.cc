@@ -122,7 +122,7 @@ void Restoration::drop_stale_blocks(bool with_memory) {
   Blocks& blocks = node_.blocks();
   size_t dropped = blocks.tier_index.erase_all();
   if (with_memory) {
-    dropped += node_.warm_restart().drop();
+    dropped += node_.drop_kept_blocks();
     for (const Namespace* const space : blocks.namespaces.all()) {
       if (space->blocks.load() > 0 || space->ssd_bytes.load() > 0)
         dropped += blocks.table.discard_all(*space);
@@ -222,7 +222,7 @@ Nanos Restoration::advance(Nanos now) {
     add_notice("warning",
                "no master has said within --keep-pool-s what was cleared or removed, so "
                "the kept pool's " +
-                   std::to_string(node_.warm_restart().drop()) + " blocks are dropped");
+                   std::to_string(node_.drop_kept_blocks()) + " blocks are dropped");
     node_.room_freed();
   }
   if (serves) {

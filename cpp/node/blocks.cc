@@ -61,7 +61,7 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
       table(pool, stripes, namespaces, clock, order, planned, quotas, tier_index, change_log,
             tombstones, uses),
       chains(stripes, clock, table, planned, segment.bytes()),
-      evictor(segment, pool, stripes, namespaces, victims, tier_index, table,
+      evictor(segment, pool, stripes, namespaces, victims, tier_index, table, pin_room,
               options.reserve_blocks),
       replicas(stripes, namespaces, clock, quotas, tier_index, tombstones, table, evictor),
       scrubber(segment, stripes, table) {

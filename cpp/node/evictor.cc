@@ -24,7 +24,7 @@ constexpr int64_t kUnpinnedShare = 16;
 
 Evictor::Evictor(Segment& segment, Pool& pool, const Stripes& stripes,
                  const NamespaceRegistry& namespaces, Victims& victims, TierIndex& tier_index,
-                 BlockTable& table, uint64_t reserve_blocks)
+                 BlockTable& table, const PinRoom& pin_room, uint64_t reserve_blocks)
     : segment_(segment),
       pool_(pool),
       stripes_(stripes),
@@ -32,15 +32,29 @@ Evictor::Evictor(Segment& segment, Pool& pool, const Stripes& stripes,
       victims_(victims),
       tier_index_(tier_index),
       table_(table),
+      pin_room_(pin_room),
       reserve_blocks_(reserve_blocks) {}
 
 std::optional<Pool::Taken> Evictor::take_slot(uint64_t length, const EvictionLimits& limits) {
   while (true) {
     auto taken = pool_.take(length);
     if (taken) return taken;
+    if (growing()) want_growth(length);
     const Shape shape = shape_of(length);
     if (!evict_for(shape, limits) && !evict_around_kept_pins(shape, limits)) return std::nullopt;
   }
+}
+
+// Of two concurrent wishes one may be lost, but a caller that waits repeats its own.
+void Evictor::want_growth(uint64_t length) {
+  const uint64_t frames = frames_for(1, shape_of(length));
+  if (frames > frames_wanted_.load()) frames_wanted_.store(frames);
+}
+
+bool Evictor::growth_is_wanted() {
+  if (pool_.free_frames() < frames_wanted_.load()) return true;
+  frames_wanted_.store(0);
+  return false;
 }
 
 std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
@@ -81,9 +95,10 @@ std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t l
   }
 }
 
-// Evicting is pointless if the new block cannot fit beside the leased and pinned blocks.
+// Evicting is pointless if the new block cannot fit beside the leased and pinned blocks, and the
+// pins that are yet to be restored.
 bool Evictor::fits_beside_busy_blocks(const Shape& shape) const {
-  return static_cast<int64_t>(shape_bytes(shape)) + table_.busy_bytes() -
+  return static_cast<int64_t>(shape_bytes(shape) + pin_room_.bytes()) + table_.busy_bytes() -
              table_.soft_pins().bytes() <=
          static_cast<int64_t>(pool_.capacity_bytes());
 }

@@ -9,6 +9,7 @@
 
 #include "eviction/victims.h"
 #include "node/compactor.h"
+#include "node/pin_room.h"
 
 namespace kvstore {
 
@@ -34,7 +35,8 @@ struct RoomCounters {
 class Evictor {
  public:
   Evictor(Segment& segment, Pool& pool, const Stripes& stripes, const NamespaceRegistry& namespaces,
-          Victims& victims, TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks);
+          Victims& victims, TierIndex& tier_index, BlockTable& table, const PinRoom& pin_room,
+          uint64_t reserve_blocks);
 
   // Allocates a slot, evicting within `limits` if necessary.
   std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
@@ -54,6 +56,10 @@ class Evictor {
   // coming.
   void set_growing(bool growing) { growing_.store(growing); }
   bool growing() const { return growing_.load(); }
+  // A pool that grows on demand keeps only some memory free. want_growth() notes a block that has
+  // found no slot, and growth_is_wanted() is true until that much memory has been free.
+  void want_growth(uint64_t length);
+  bool growth_is_wanted();
   // Writes a block to the SSD tier without evicting it. Returns false if the tier has a write
   // backlog, in which case the caller should retry.
   bool write_back(EntryRef ref);
@@ -97,9 +103,11 @@ class Evictor {
   Victims& victims_;
   TierIndex& tier_index_;
   BlockTable& table_;
+  const PinRoom& pin_room_;
   Compactor compactor_{segment_, pool_, stripes_, table_};
   const uint64_t reserve_blocks_;
   std::atomic<bool> growing_{false};
+  std::atomic<uint64_t> frames_wanted_{0};
   RoomCounters counters_;
 };
 

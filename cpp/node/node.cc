@@ -246,7 +246,8 @@ std::shared_ptr<LeaseBatch> Node::redeem(const Id& ticket, Session& session) {
 // Waits until a growing pool needs more memory. Returns false if the node is stopping.
 bool Node::wait_until_growth_needed() {
   const auto needed = [this] {
-    return num_sleeping_.load() > 0 || pool_.free_frames() < kAheadFrames;
+    return num_sleeping_.load() > 0 || pool_.free_frames() < kAheadFrames ||
+           blocks_.evictor.growth_is_wanted();
   };
   std::unique_lock lock(mutex_);
   while (!stopping_ && !needed()) {

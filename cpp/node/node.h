@@ -93,6 +93,7 @@ class Node {
   // once, while a cluster node first checks with a master (member/restoration.h).
   void restore_kept();
   void serve_kept_blocks();
+  uint64_t drop_kept_blocks();  // Returns their number.
   bool is_restoring() const { return warm_restart_.pending() || (tier_ && tier_->held_back()); }
   // Opens a new file descriptor of the pool, to be passed to the session's client. Throws
   // length_error on failure.

@@ -4,8 +4,7 @@
 
 namespace kvstore {
 
-void PinRoom::resize(std::vector<uint64_t> lengths, const AwaitGrowth& await_growth) {
-  std::ranges::sort(lengths);
+void PinRoom::resize(std::span<const uint64_t> lengths, const AwaitGrowth& await_growth) {
   const std::vector<uint64_t> lacking = free_surplus(lengths);
   if (hold(lacking, std::nullopt, await_growth)) return;
   // A small pool's packing depends on the order of its puts, so the pins may have fitted before.
@@ -24,6 +23,7 @@ std::vector<uint64_t> PinRoom::free_surplus(std::span<const uint64_t> lengths) {
       ++wanted, ++held;
     } else {
       pool_.free(held->second.slot);
+      bytes_.fetch_sub(held->first);
       held = by_length_.erase(held);
     }
   }
@@ -46,10 +46,11 @@ bool PinRoom::hold(std::span<const uint64_t> lengths, std::optional<SizeClass> s
       pool_.free(id);
       throw;
     }
+    bytes_.fetch_add(length);
     return true;
   };
   for (const uint64_t length : lengths) {
-    for (bool may_grow = true; !try_to_hold(length); may_grow = await_growth()) {
+    for (bool may_grow = true; !try_to_hold(length); may_grow = await_growth(length)) {
       if (!may_grow) return false;
     }
   }
@@ -85,6 +86,7 @@ std::optional<Pool::Taken> PinRoom::take(uint64_t length) {
   const std::lock_guard lock(mutex_);
   const auto held = by_length_.find(length);
   if (held == by_length_.end()) return std::nullopt;
+  bytes_.fetch_sub(length);
   return std::move(by_length_.extract(held).mapped());
 }
 

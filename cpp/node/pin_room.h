@@ -4,6 +4,8 @@
 // Threads: any, but only one at a time may call resize(). Its mutex comes before the pool's.
 #pragma once
 
+#include <atomic>
+
 #include "memory/pool.h"
 
 namespace kvstore {
@@ -12,14 +14,15 @@ class PinRoom {
  public:
   explicit PinRoom(Pool& pool) : pool_(pool) {}
 
-  // Waits briefly for the pool to grow. Returns false, without waiting, if it grows no more.
-  using AwaitGrowth = std::function<bool()>;
-  // Holds one slot for each of `lengths`, and frees all others. It evicts nothing, so if the free
+  // Waits briefly for the pool to grow for a block. Returns false at once if it grows no more.
+  using AwaitGrowth = std::function<bool(uint64_t length)>;
+  // Holds one slot for each of the sorted `lengths`, and frees all others. It evicts nothing, so if the free
   // memory is too small, the longest blocks get no slot.
-  void resize(std::vector<uint64_t> lengths, const AwaitGrowth& await_growth);
+  void resize(std::span<const uint64_t> lengths, const AwaitGrowth& await_growth);
   // Hands over a slot that is held for a block of this length.
   std::optional<Pool::Taken> take(uint64_t length);
   uint64_t num_slots() const;
+  uint64_t bytes() const { return bytes_.load(); }  // Returns the sum of the lengths.
 
  private:
   std::vector<uint64_t> free_surplus(std::span<const uint64_t> lengths);
@@ -30,6 +33,7 @@ class PinRoom {
   Pool& pool_;
   mutable std::mutex mutex_;
   std::multimap<uint64_t, Pool::Taken> by_length_;
+  std::atomic<uint64_t> bytes_{0};
 };
 
 }  // namespace kvstore

@@ -17,6 +17,11 @@ constexpr char kLabelKeyPrefix = 't';
 // This journal entry holds the monotonic time at which a process last opened the disk.
 constexpr const char* kStartKey = "started";
 
+struct ClearFlag {
+  void operator()(std::atomic<bool>* flag) const { flag->store(false); }
+};
+using ClearedAtExit = std::unique_ptr<std::atomic<bool>, ClearFlag>;
+
 TierRef to_tier(DiskRef ref) {
   return {ref.generation, uint64_t{ref.region} << 32 | uint64_t{ref.position} << 8 | ref.disk};
 }
@@ -262,7 +267,6 @@ void SsdTier::end_restore(Blocks& blocks, Promoter& promoter, const WarmRestart&
     blocks_ = &blocks;
     promoter_ = &promoter;
     warm_restart_ = &warm_restart;
-    room_counts_on_kept_pool_ = warm_restart.pending();
     keep_room_for(pins_);
   }
   restore_pins();
@@ -273,26 +277,44 @@ bool SsdTier::must_end_restore() const {
   return stopping_.load() || monotonic_now() >= save_deadline_.load();
 }
 
-// Holds DRAM for exactly those of `pins` that are not in it yet.
+uint64_t SsdTier::keep_room_freed_by(const std::function<uint64_t()>& drop) {
+  const std::lock_guard lock(pins_mutex_);
+  if (pins_.empty() || blocks_ == nullptr) return drop();
+  const ClearedAtExit holds_puts(&blocks_->pins_lack_room);
+  holds_puts->store(true);
+  const uint64_t dropped = drop();
+  keep_room_for(pins_);
+  return dropped;
+}
+
+// Holds DRAM for exactly those of `pins` that are not in it yet, and that the pin fraction admits.
 // REQUIRES: pins_mutex_ is held.
 void SsdTier::keep_room_for(std::span<const TierRef> pins) {
-  std::vector<uint64_t> lengths;
+  std::vector<std::pair<uint64_t, const Namespace*>> lacking;
   for (const TierRef ref : pins) {
     const auto block = find(ref, nullptr);
     if (!block) continue;
     const BlockName name = blocks_->tier_index.name_of(block->record);
     if (!warm_restart_->hides_pin(name) && !blocks_->table.is_kept(name.key, name.space))
-      lengths.push_back(block->record.length);
+      lacking.emplace_back(block->record.length, &name.space);
+  }
+  std::ranges::sort(lacking);
+  std::vector<uint64_t> lengths;
+  std::map<const Tenant*, uint64_t> bytes_by_tenant;
+  for (const auto& [length, space] : lacking) {
+    if (blocks_->table.has_room_to_pin(*space, bytes_by_tenant[space->tenant.load()] += length))
+      lengths.push_back(length);
   }
   PinRoom& room = blocks_->pin_room;
   uint64_t held = room.num_slots();
   Nanos moved_at = monotonic_now();
-  room.resize(std::move(lengths), [&] {
+  room.resize(lengths, [&](uint64_t length) {
     const Nanos now = monotonic_now();
     if (const uint64_t slots = room.num_slots(); std::exchange(held, slots) != slots)
       moved_at = now;
     if (!blocks_->evictor.growing() || must_end_restore() || now - moved_at > kPinRoomWait)
       return false;
+    blocks_->evictor.want_growth(length);
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
     return true;
   });
@@ -302,8 +324,7 @@ void SsdTier::keep_room_for(std::span<const TierRef> pins) {
 // up the room, it holds back new puts and tries again. A wait that is in vain clears `*may_wait`, so
 // that blocks which can never fit delay the restore only once.
 uint64_t SsdTier::load_and_pin(KeySpan keys, const Namespace& space, bool* may_wait) {
-  const auto clear = [](std::atomic<bool>* flag) { flag->store(false); };
-  const std::unique_ptr<std::atomic<bool>, decltype(clear)> holds_puts(&blocks_->pins_lack_room);
+  const ClearedAtExit holds_puts(&blocks_->pins_lack_room);
   uint64_t lost = 0;
   Nanos moved_at = monotonic_now();
   for (std::vector<BlockKey> left(keys.begin(), keys.end());;) {
@@ -332,15 +353,9 @@ SsdTier::PinRestore SsdTier::restore_pins() {
   constexpr size_t kPinsAtOnce = 64;
   const std::lock_guard lock(pins_mutex_);
   if (is_cut_short_) return PinRestore::kCutShort;
-  if (pins_.empty() || blocks_ == nullptr) return PinRestore::kDone;
-  const bool awaits_kept_pool = blocks_->awaits_kept_pool.load();
-  if (room_counts_on_kept_pool_ && !awaits_kept_pool) {  // That pool may have been dropped.
-    keep_room_for(pins_);
-    room_counts_on_kept_pool_ = false;
-  }
-  if (!disks_->on()) return PinRestore::kDone;
+  if (pins_.empty() || blocks_ == nullptr || !disks_->on()) return PinRestore::kDone;
   // A hidden kept pool leaves no room, and usually holds these blocks itself.
-  if (awaits_kept_pool) return PinRestore::kAwaitsKeptPool;
+  if (blocks_->awaits_kept_pool.load()) return PinRestore::kAwaitsKeptPool;
   const std::vector<TierRef> waiting = pins_;
   // Short blocks go first, because a block that does not fit ends its batch.
   std::map<std::pair<uint64_t, const Namespace*>, std::vector<BlockKey>> by_length;

@@ -28,6 +28,9 @@ class SsdTier final : public Tier {
   // Finishes the restore. Blocks that were pinned at shutdown are loaded into DRAM and pinned again
   // once their disk is online. Until then, the pool keeps room for them (pin_room.h).
   void end_restore(Blocks& blocks, Promoter& promoter, const WarmRestart& warm_restart);
+  // The pins of a hidden kept pool need no room until that pool is dropped. This calls `drop`, lets
+  // no put take their room meanwhile, and returns its result.
+  uint64_t keep_room_freed_by(const std::function<uint64_t()>& drop);
   // Restores those pins now, unless a kept pool is still hidden. The tier's thread does so too. If a
   // shutdown cuts the restore short, the journal keeps the pins for the next process.
   enum class PinRestore : uint8_t { kDone, kAwaitsKeptPool, kCutShort };
@@ -94,7 +97,6 @@ class SsdTier final : public Tier {
   // Lists the blocks that were pinned at the last shutdown and still need to be pinned again.
   std::vector<TierRef> pins_;
   bool is_cut_short_ = false;
-  bool room_counts_on_kept_pool_ = false;  // If set, a hidden kept pool's pins have got no room.
   // These three pointers are null until end_restore() runs.
   Blocks* blocks_ = nullptr;
   Promoter* promoter_ = nullptr;

@@ -297,11 +297,10 @@ def test_leases_in_every_frame_cost_no_restored_pin(cluster, kept):
         assert node.stop() == 0
         node.start()
     elif kept == "a pool that expires":
-        node._options["keep_pool_s"] = 0.2
+        node._options["keep_pool_s"] = 0.5
         restart_without_a_master(cluster, node)
-        until(lambda: "blocks are dropped" in node.log())
         with sized_store(cluster, node, 4096) as store:
-            until(lambda: store.usage().slots == 1004)
+            until(lambda: len(put_new(store, 128, 4096)) and "blocks are dropped" in node.log())
     else:
         restart_without_a_master(cluster, node)
     with sized_store(cluster, node, 4096) as store, ExitStack() as hits:
@@ -331,6 +330,26 @@ def test_a_pool_that_is_full_of_pins_of_many_sizes_gets_all_back(cluster, seed):
         assert store.get(list(values), loaded).ok
         assert loaded == list(values.values())
         store.audit()
+
+
+def test_a_put_that_cannot_fit_beside_the_pins_room_evicts_nothing(cluster):
+    node = cluster.node("a", ssd=True)
+    pin_new(cluster, node, 12, MIB)
+    restart_without_a_master(cluster, node)
+    with sized_store(cluster, node, None) as store:
+        assert store.put(names(3), [bytes(MIB)] * 3, chain=False).ok
+        assert list(store.put(["large"], [bytes(6 * MIB)])) == [kvstore.Status.OUT_OF_SPACE]
+        assert store.exists(names(3)).all()
+
+
+def test_pins_beyond_a_lower_pin_fraction_get_no_room(cluster):
+    node = cluster.node("a", ssd=True)
+    pin_new(cluster, node, 16, MIB)
+    node._options["pin_fraction"] = 0.25
+    restart_without_a_master(cluster, node)
+    with sized_store(cluster, node, MIB) as store:
+        assert store.usage().slots == 4
+        assert store.put(names(8), [bytes(MIB)] * 8, chain=False).ok
 
 
 def test_the_room_of_pins_that_were_removed_meanwhile_is_freed(cluster):

@@ -203,3 +203,20 @@ def test_a_kill_leaves_each_block_whole_or_missing(opened, tmp_path, kills):
             found = read_all(store)
             assert len(found) == inspected(tmp_path / "ssd")["blocks"] > 0
             assert not found & removed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pinned", [True, False])
+def test_a_pool_that_grows_on_demand_grows_for_a_large_block_on_ssd(tmp_path, pinned):
+    """The block is larger than the 256 MiB that such a pool keeps free."""
+    options = {"dram": "640MiB", "grow": True, "ssd": tmp_path, "ssd_capacity": "640MiB"}
+    spec, value = kvstore.BlockSpec("m", block_bytes=None), random.randbytes(MIB) * 300
+    with kvstore.open(spec, timeout_s=60, **options) as store:
+        assert store.put(["large"], [value]).ok
+        assert not pinned or store.pin(["large"], keep=True) == 1
+    with kvstore.open(spec, timeout_s=60, **options) as store:
+        assert store.usage().pinned_blocks == pinned
+        loaded = bytearray(len(value))
+        assert store.get(["large"], [loaded]).ok
+        is_equal = loaded == value
+        assert is_equal
