@@ -162,8 +162,14 @@ bool Quotas::begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace&
 
 bool Quotas::pins_fit(const LockedStripe& stripe, uint32_t id, int64_t further_bytes, bool moved) {
   const Tenant& tenant = tenant_of(stripe, id);
-  return within_pin_fraction(&tenant, further_bytes) &&
-         (moved || tenant.pinned.share(further_bytes) <= 1 + kRounding);
+  if (moved) return within_pin_fraction(&tenant, further_bytes);
+  return within_pin_fraction(&tenant, further_bytes + tenant.awaited_pins.bytes()) &&
+         tenant.pinned.share(further_bytes) <= 1 + kRounding;
+}
+
+Tenant& Quotas::tenant_of(const Namespace& space) {
+  Tenant* const tenant = space.tenant.load();
+  return tenant == nullptr ? nobody_ : *tenant;
 }
 
 bool Quotas::within_pin_fraction(const Tenant* tenant, int64_t further_bytes) const {

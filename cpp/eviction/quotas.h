@@ -43,6 +43,7 @@ class Tenant {
   explicit Tenant(std::string its_name) : name(std::move(its_name)) {}
   const std::string name;
   Account dram, ssd, pinned;
+  Account awaited_pins;  // These pins from before a restart are yet to be restored.
   // A disk has up to 16 write streams, so that tenants' blocks can be stored separately.
   // `ssd_stream` selects this tenant's stream. It is 0 if the tenant has no SSD quota.
   std::atomic<uint32_t> ssd_stream{0};
@@ -113,6 +114,7 @@ class Quotas {
   // node are ignored.
   bool binds() const;
   Tenant& tenant_of(const LockedStripe& stripe, uint32_t id);
+  Tenant& tenant_of(const Namespace& space);
 
  private:
   struct Owner {

@@ -20,7 +20,8 @@ void Node::restore_kept() {
   // A process that ran on these disks without the pool has applied removals that the pool has missed.
   if (tier_ != nullptr && tier_->previous_start() > warm_restart_.kept_at()) {
     add_notice("warning", "the node has run without its kept pool, so the pool's " +
-                              std::to_string(drop_kept_blocks()) + " blocks are dropped");
+                              std::to_string(warm_restart_.drop()) + " blocks are dropped");
+    if (ssd_tier() != nullptr) ssd_tier()->keep_room_for_pins(true);
   }
   if (!blocks_.clock.timed()) serve_kept_blocks();
   if (ssd_tier() != nullptr) ssd_tier()->restore_pins();
@@ -41,8 +42,8 @@ void Node::serve_kept_blocks() {
 
 uint64_t Node::drop_kept_blocks() {
   if (!warm_restart_.pending()) return 0;
-  const auto drop = [this] { return warm_restart_.drop(); };
-  return ssd_tier() == nullptr ? drop() : ssd_tier()->keep_room_freed_by(drop);
+  if (ssd_tier() == nullptr) return warm_restart_.drop();
+  return warm_restart_.drop_for_ssd([this] { ssd_tier()->keep_room_for_pins(false); });
 }
 
 void Node::free_holds_in_background() {

@@ -4,12 +4,19 @@
 
 namespace kvstore {
 
-void PinRoom::resize(std::span<const uint64_t> lengths, const AwaitGrowth& await_growth) {
+void PinRoom::resize(std::span<const uint64_t> lengths, bool may_repack,
+                     const AwaitGrowth& await_growth) {
   const std::vector<uint64_t> lacking = free_surplus(lengths);
-  if (hold(lacking, std::nullopt, await_growth)) return;
+  if (hold(lacking, std::nullopt, await_growth) || !may_repack) return;
   // A small pool's packing depends on the order of its puts, so the pins may have fitted before.
   free_surplus({});
   hold_tightly(lengths, await_growth);
+}
+
+void PinRoom::add(SlotId slot, uint64_t length) {
+  const std::lock_guard lock(mutex_);
+  by_length_.emplace(length, Pool::Taken{slot, 0, pool_.extents(slot, length)});
+  bytes_.fetch_add(length);
 }
 
 // Frees the slots that the sorted `lengths` do not need, and returns the lengths that have no slot.

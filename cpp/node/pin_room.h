@@ -17,8 +17,11 @@ class PinRoom {
   // Waits briefly for the pool to grow for a block. Returns false at once if it grows no more.
   using AwaitGrowth = std::function<bool(uint64_t length)>;
   // Holds one slot for each of the sorted `lengths`, and frees all others. It evicts nothing, so if the free
-  // memory is too small, the longest blocks get no slot.
-  void resize(std::span<const uint64_t> lengths, const AwaitGrowth& await_growth);
+  // memory is too small, the longest blocks get no slot. Packing the slots anew frees them for a
+  // moment, so pass `may_repack` only while no client can put.
+  void resize(std::span<const uint64_t> lengths, bool may_repack, const AwaitGrowth& await_growth);
+  // Takes over an uncommitted slot for a block of this length.
+  void add(SlotId slot, uint64_t length);
   // Hands over a slot that is held for a block of this length.
   std::optional<Pool::Taken> take(uint64_t length);
   uint64_t num_slots() const;

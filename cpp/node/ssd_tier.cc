@@ -17,11 +17,6 @@ constexpr char kLabelKeyPrefix = 't';
 // This journal entry holds the monotonic time at which a process last opened the disk.
 constexpr const char* kStartKey = "started";
 
-struct ClearFlag {
-  void operator()(std::atomic<bool>* flag) const { flag->store(false); }
-};
-using ClearedAtExit = std::unique_ptr<std::atomic<bool>, ClearFlag>;
-
 TierRef to_tier(DiskRef ref) {
   return {ref.generation, uint64_t{ref.region} << 32 | uint64_t{ref.position} << 8 | ref.disk};
 }
@@ -267,7 +262,7 @@ void SsdTier::end_restore(Blocks& blocks, Promoter& promoter, const WarmRestart&
     blocks_ = &blocks;
     promoter_ = &promoter;
     warm_restart_ = &warm_restart;
-    keep_room_for(pins_);
+    keep_room_for(pins_, true);
   }
   restore_pins();
   disks_->want_work();
@@ -277,19 +272,14 @@ bool SsdTier::must_end_restore() const {
   return stopping_.load() || monotonic_now() >= save_deadline_.load();
 }
 
-uint64_t SsdTier::keep_room_freed_by(const std::function<uint64_t()>& drop) {
+void SsdTier::keep_room_for_pins(bool may_repack) {
   const std::lock_guard lock(pins_mutex_);
-  if (pins_.empty() || blocks_ == nullptr) return drop();
-  const ClearedAtExit holds_puts(&blocks_->pins_lack_room);
-  holds_puts->store(true);
-  const uint64_t dropped = drop();
-  keep_room_for(pins_);
-  return dropped;
+  keep_room_for(pins_, may_repack);
 }
 
 // Holds DRAM for exactly those of `pins` that are not in it yet, and that the pin fraction admits.
 // REQUIRES: pins_mutex_ is held.
-void SsdTier::keep_room_for(std::span<const TierRef> pins) {
+void SsdTier::keep_room_for(std::span<const TierRef> pins, bool may_repack) {
   std::vector<std::pair<uint64_t, const Namespace*>> lacking;
   for (const TierRef ref : pins) {
     const auto block = find(ref, nullptr);
@@ -301,14 +291,18 @@ void SsdTier::keep_room_for(std::span<const TierRef> pins) {
   std::ranges::sort(lacking);
   std::vector<uint64_t> lengths;
   std::map<const Tenant*, uint64_t> bytes_by_tenant;
+  AwaitedPins::Bytes awaited;
   for (const auto& [length, space] : lacking) {
-    if (blocks_->table.has_room_to_pin(*space, bytes_by_tenant[space->tenant.load()] += length))
-      lengths.push_back(length);
+    if (!blocks_->table.has_room_to_pin(*space, bytes_by_tenant[space->tenant.load()] += length))
+      continue;
+    lengths.push_back(length);
+    awaited[space] += length;
   }
+  awaited_pins_.set(blocks_->quotas, awaited);
   PinRoom& room = blocks_->pin_room;
   uint64_t held = room.num_slots();
   Nanos moved_at = monotonic_now();
-  room.resize(lengths, [&](uint64_t length) {
+  room.resize(lengths, may_repack, [&](uint64_t length) {
     const Nanos now = monotonic_now();
     if (const uint64_t slots = room.num_slots(); std::exchange(held, slots) != slots)
       moved_at = now;
@@ -324,7 +318,8 @@ void SsdTier::keep_room_for(std::span<const TierRef> pins) {
 // up the room, it holds back new puts and tries again. A wait that is in vain clears `*may_wait`, so
 // that blocks which can never fit delay the restore only once.
 uint64_t SsdTier::load_and_pin(KeySpan keys, const Namespace& space, bool* may_wait) {
-  const ClearedAtExit holds_puts(&blocks_->pins_lack_room);
+  const auto clear = [](std::atomic<bool>* flag) { flag->store(false); };
+  const std::unique_ptr<std::atomic<bool>, decltype(clear)> holds_puts(&blocks_->pins_lack_room);
   uint64_t lost = 0;
   Nanos moved_at = monotonic_now();
   for (std::vector<BlockKey> left(keys.begin(), keys.end());;) {
@@ -376,7 +371,11 @@ SsdTier::PinRestore SsdTier::restore_pins() {
     for (KeySpan left = keys; !left.empty();) {
       const KeySpan some = left.first(std::min(left.size(), kPinsAtOnce));
       left = left.subspan(some.size());
-      lost += load_and_pin(some, *length_and_space.second, &may_wait);
+      const Namespace& space = *length_and_space.second;
+      const int64_t pinned_before = space.pinned_bytes.load();
+      lost += load_and_pin(some, space, &may_wait);
+      awaited_pins_.on_restored(space, static_cast<uint64_t>(std::max<int64_t>(
+                                           0, space.pinned_bytes.load() - pinned_before)));
       is_cut_short_ = must_end_restore();
       if (is_cut_short_) return PinRestore::kCutShort;
     }

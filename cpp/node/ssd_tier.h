@@ -28,9 +28,9 @@ class SsdTier final : public Tier {
   // Finishes the restore. Blocks that were pinned at shutdown are loaded into DRAM and pinned again
   // once their disk is online. Until then, the pool keeps room for them (pin_room.h).
   void end_restore(Blocks& blocks, Promoter& promoter, const WarmRestart& warm_restart);
-  // The pins of a hidden kept pool need no room until that pool is dropped. This calls `drop`, lets
-  // no put take their room meanwhile, and returns its result.
-  uint64_t keep_room_freed_by(const std::function<uint64_t()>& drop);
+  // Call this after dropping a kept pool, whose pins have needed no other room so far.
+  // REQUIRES: end_restore() has run.
+  void keep_room_for_pins(bool may_repack);
   // Restores those pins now, unless a kept pool is still hidden. The tier's thread does so too. If a
   // shutdown cuts the restore short, the journal keeps the pins for the next process.
   enum class PinRestore : uint8_t { kDone, kAwaitsKeptPool, kCutShort };
@@ -82,7 +82,7 @@ class SsdTier final : public Tier {
   Regions& disk_of(TierRef ref) const;
   void evict(TierIndex& index, const Regions::Leaving& leaving);
   Regions::Know indexer(Blocks& blocks);
-  void keep_room_for(std::span<const TierRef> pins);
+  void keep_room_for(std::span<const TierRef> pins, bool may_repack = false);
   uint64_t load_and_pin(KeySpan keys, const Namespace& space, bool* may_wait);
   bool must_end_restore() const;
   void stop_thread();
@@ -101,6 +101,7 @@ class SsdTier final : public Tier {
   Blocks* blocks_ = nullptr;
   Promoter* promoter_ = nullptr;
   const WarmRestart* warm_restart_ = nullptr;
+  AwaitedPins awaited_pins_;
   std::atomic<Nanos> save_deadline_{kNever};
   enum class Start : uint8_t { kHeldBack, kReleased, kServing };
   std::atomic<Start> start_{Start::kServing};

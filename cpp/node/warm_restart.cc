@@ -60,8 +60,10 @@ void WarmRestart::take_slots(std::unique_ptr<Manifest> manifest) {
                                            : pool_.adopt(block.place).value_or(kNoSlot));
     if ((block.flags & ManifestBlock::kKept) == 0 || block.name_space >= namespaces_.size())
       continue;
-    if (const Namespace* const space = namespaces_[block.name_space].first)
+    if (const Namespace* const space = namespaces_[block.name_space].first) {
       pinned_.insert(blocks_.stripes.name(block.key, *space).fingerprint());
+      pinned_bytes_[space] += block.place.length;
+    }
   }
   for (ManifestSoftPin pin; cursor.next(&pin);) soft_deadlines_[pin.offset] = pin.deadline;
   blocks_.awaits_kept_pool.store(true);
@@ -74,6 +76,7 @@ void WarmRestart::restore_namespaces() {
     blocks_.table.clear(*space, known.version);
     blocks_.quotas.bind(*space, known.label);
   }
+  awaited_pins_.set(blocks_.quotas, std::exchange(pinned_bytes_, {}));
 }
 
 bool WarmRestart::hides_pin(const BlockName& name) const {
@@ -156,7 +159,7 @@ bool WarmRestart::distribute_batch(std::span<Lane> lanes) {
   return true;
 }
 
-void WarmRestart::settle_lane(const Lane& lane, bool commits) {
+void WarmRestart::settle_lane(const Lane& lane, Fate fate) {
   ManifestBlock block;
   // Cache the last result of part_size(), because that call takes a lock.
   uint64_t part_bytes = 0;
@@ -166,7 +169,12 @@ void WarmRestart::settle_lane(const Lane& lane, bool commits) {
     Status status = Status::kMiss;
     BlockTable::Lease lease(blocks_.table);
     try {
-      if (commits && cursor.next(&block)) {
+      if (fate == Fate::kDropForSsd && held == holds_.end() && cursor.next(&block) &&
+          (block.flags & ManifestBlock::kKept) != 0) {
+        blocks_.pin_room.add(slot, block.place.length);
+        continue;
+      }
+      if (fate == Fate::kCommit && cursor.next(&block)) {
         if (std::exchange(part_bytes, block.part_bytes) != block.part_bytes || !part_size)
           part_size = blocks_.namespaces.part_size(part_bytes);
         const bool needs_lease = held != holds_.end() ||
@@ -182,6 +190,7 @@ void WarmRestart::settle_lane(const Lane& lane, bool commits) {
         const Namespace& space = *namespaces_[block.name_space].first;
         blocks_.table.free_pin_quota(block.key, space, true);
         if (!blocks_.table.keep(block.key, space, true, true)) lost_pins_.fetch_add(1);
+        awaited_pins_.on_restored(space, block.place.length);
       }
       if (is_held) restore_soft_pin(block);
     } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the block or pin is lost.
@@ -190,12 +199,31 @@ void WarmRestart::settle_lane(const Lane& lane, bool commits) {
   }
 }
 
-uint64_t WarmRestart::settle(bool commits) {
+uint64_t WarmRestart::commit() {
+  const uint64_t count = settle(Fate::kCommit);
+  awaited_pins_.set(blocks_.quotas, {});
+  return count;
+}
+
+uint64_t WarmRestart::drop() {
+  awaited_pins_.set(blocks_.quotas, {});
+  return settle(Fate::kDrop);
+}
+
+uint64_t WarmRestart::drop_for_ssd(const std::function<void()>& take_over) {
+  const uint64_t count = settle(Fate::kDropForSsd);
+  take_over();
+  awaited_pins_.set(blocks_.quotas, {});
+  return count;
+}
+
+uint64_t WarmRestart::settle(Fate fate) {
   std::vector<Lane> lanes(copier_.threads());
   for (Lane& lane : lanes) lane.reserve(kBatchBlocksPerThread * lanes.size());
   std::unique_lock lock(mutex_);
   while (pending() && distribute_batch(lanes)) {
-    copier_.run(lanes.size(), !commits, [&](size_t i) { settle_lane(lanes[i], commits); });
+    copier_.run(lanes.size(), fate != Fate::kCommit,
+                [&](size_t i) { settle_lane(lanes[i], fate); });
     lock.unlock();
     std::this_thread::yield();
     lock.lock();

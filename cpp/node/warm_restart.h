@@ -15,6 +15,7 @@
 #pragma once
 
 #include "memory/copier.h"
+#include "node/awaited_pins.h"
 #include "node/manifest.h"
 #include "node/session.h"
 
@@ -48,8 +49,11 @@ class WarmRestart {
   void note_end_of_soft_pins(const Namespace& space);
   // commit() restores the blocks from before the restart, and drop() discards them. Both end the
   // warm restart, and return the number of those blocks.
-  uint64_t commit() { return settle(true); }
-  uint64_t drop() { return settle(false); }
+  uint64_t commit();
+  uint64_t drop();
+  // This drop() passes the slots of pinned blocks to the PinRoom, and calls `take_over` before their
+  // pins stop counting toward the pin fraction.
+  uint64_t drop_for_ssd(const std::function<void()>& take_over);
   // Clients from before the restart may still access some slots through shared memory. This frees
   // each such slot once its clients have unmapped the pool. Returns true if any slots remain.
   bool free_holds();
@@ -70,13 +74,14 @@ class WarmRestart {
     // If the slot contains a restored block, we lease that block so that the slot cannot be freed.
     EntryRef lease = kNoEntry;
   };
-  uint64_t settle(bool commits);
+  enum class Fate : uint8_t { kCommit, kDrop, kDropForSsd };
+  uint64_t settle(Fate fate);
   // A Lane is one thread's list of blocks to restore or discard, oldest first.
   using Lane = std::vector<std::pair<Manifest::Cursor, SlotId>>;
   // Distributes the next batch of blocks among the threads. Returns false if no blocks were left.
   // REQUIRES: settle() holds mutex_ during this method and the next three.
   bool distribute_batch(std::span<Lane> lanes);
-  void settle_lane(const Lane& lane, bool commits);
+  void settle_lane(const Lane& lane, Fate fate);
   Status commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size,
                     BlockTable::Lease* lease);
   void restore_soft_pin(const ManifestBlock& block);
@@ -86,6 +91,7 @@ class WarmRestart {
   Blocks& blocks_;
   Copier& copier_;
   std::atomic<uint64_t> lost_pins_{0};
+  AwaitedPins awaited_pins_;
   Nanos kept_at_ = 0;         // Only take_slots() sets it.
   mutable std::mutex mutex_;  // Guards the members below. Take it before any block table lock.
   std::unique_ptr<Manifest> manifest_;
@@ -97,6 +103,7 @@ class WarmRestart {
   // `removed_` holds the hashes of the blocks that were removed during the restart. `pinned_` holds
   // the hashes of the blocks that had a persistent pin before the restart.
   std::unordered_set<uint64_t> removed_, pinned_;
+  AwaitedPins::Bytes pinned_bytes_;
   // This maps the hash of each name that was put again to the content id of its new value.
   std::unordered_map<uint64_t, uint32_t> put_again_;
   std::unordered_map<uint64_t, Nanos> soft_deadlines_;  // Its keys are ManifestSoftPin::offset.

@@ -332,6 +332,43 @@ def test_a_pool_that_is_full_of_pins_of_many_sizes_gets_all_back(cluster, seed):
         store.audit()
 
 
+def test_puts_under_way_take_no_room_from_the_pins_of_a_pool_that_expires(cluster):
+    node = cluster.node("a", ssd=True, kept=True)
+    assert node.stop() == 0
+    node._options |= {"dram": 64 * MIB, "ssd_capacity": "256MiB", "keep_pool_s": 1}
+    cluster.start(node)
+    pin_new(cluster, node, 12_000, 4096)
+    restart_without_a_master(cluster, node)
+
+    def write(_):
+        with sized_store(cluster, node, 4096) as store:
+            until(lambda: len(put_new(store, 16_384, 4096)) and "blocks are dropped" in node.log())
+
+    with ThreadPoolExecutor(3) as writers:
+        list(writers.map(write, range(3)))
+    with sized_store(cluster, node, 4096) as store:
+        store.clear()
+        until(lambda: store.usage().slots == 12_000, 10)
+        cluster.masters[0].start()
+        cluster.wait_for(node)
+        assert store.usage().pinned_blocks == 12_000
+        store.audit()
+
+
+@pytest.mark.parametrize("ways", [["ssd"], ["kept"], ["ssd", "kept"]], ids="+".join)
+def test_pins_that_are_yet_to_be_restored_count_toward_the_pin_fraction(cluster, ways):
+    node = cluster.node("a", pin_fraction=0.25, **dict.fromkeys(ways, True))
+    pin_new(cluster, node, 3, MIB)
+    restart_without_a_master(cluster, node)
+    with sized_store(cluster, node, MIB) as store:
+        keys = put_new(store, 3, MIB)
+        assert store.pin(keys) == 1
+        cluster.masters[0].start()
+        cluster.wait_for(node)
+        assert store.usage().pinned_blocks == 4
+        assert store.unpin(keys[:1]) == store.pin(keys[1:]) == 1
+
+
 def test_a_put_that_cannot_fit_beside_the_pins_room_evicts_nothing(cluster):
     node = cluster.node("a", ssd=True)
     pin_new(cluster, node, 12, MIB)
