@@ -180,6 +180,7 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
             const PinRestore pins = restore_pins();
             if (pins == PinRestore::kCutShort) return;
             serves &= pins == PinRestore::kDone;
+            review_room();
             const Stamp in_use_since =
                 make_stamp(BatchClock::at(monotonic_now(), kQuotaEvictionMinAge), 0);
             while (const auto leaving = disks_->leaving(index.over_quota(), in_use_since)) {
@@ -275,6 +276,18 @@ bool SsdTier::must_end_restore() const {
 void SsdTier::keep_room_for_pins(bool may_repack) {
   const std::lock_guard lock(pins_mutex_);
   keep_room_for(pins_, may_repack);
+}
+
+// While pins wait for their disk, some may be removed or pinned again, and memory may become free.
+void SsdTier::review_room() {
+  constexpr int kPauseFactor = 20;  // A review of millions of pins takes seconds.
+  const std::lock_guard lock(pins_mutex_);
+  const Nanos began = monotonic_now();
+  // A kept pool that is being dropped passes on slots while it still hides their pins.
+  if (blocks_ == nullptr || blocks_->awaits_kept_pool.load() || began < next_review_at_) return;
+  keep_room_for(pins_);
+  next_review_at_ =
+      began + std::max(kMaintenanceInterval, kPauseFactor * (monotonic_now() - began));
 }
 
 // Holds DRAM for exactly those of `pins` that are not in it yet, and that the pin fraction admits.

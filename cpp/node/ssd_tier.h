@@ -83,6 +83,7 @@ class SsdTier final : public Tier {
   void evict(TierIndex& index, const Regions::Leaving& leaving);
   Regions::Know indexer(Blocks& blocks);
   void keep_room_for(std::span<const TierRef> pins, bool may_repack = false);
+  void review_room();
   uint64_t load_and_pin(KeySpan keys, const Namespace& space, bool* may_wait);
   bool must_end_restore() const;
   void stop_thread();
@@ -97,6 +98,7 @@ class SsdTier final : public Tier {
   // Lists the blocks that were pinned at the last shutdown and still need to be pinned again.
   std::vector<TierRef> pins_;
   bool is_cut_short_ = false;
+  Nanos next_review_at_ = 0;
   // These three pointers are null until end_restore() runs.
   Blocks* blocks_ = nullptr;
   Promoter* promoter_ = nullptr;

@@ -169,9 +169,13 @@ void WarmRestart::settle_lane(const Lane& lane, Fate fate) {
     Status status = Status::kMiss;
     BlockTable::Lease lease(blocks_.table);
     try {
-      if (fate == Fate::kDropForSsd && held == holds_.end() && cursor.next(&block) &&
+      if (fate == Fate::kDropForSsd && cursor.next(&block) &&
           (block.flags & ManifestBlock::kKept) != 0) {
-        blocks_.pin_room.add(slot, block.place.length);
+        if (held == holds_.end()) {
+          blocks_.pin_room.add(slot, block.place.length);
+        } else {
+          held->second.is_for_pin = true;
+        }
         continue;
       }
       if (fate == Fate::kCommit && cursor.next(&block)) {
@@ -256,7 +260,11 @@ bool WarmRestart::free_holds() {
       ++at;
       continue;
     }
-    hold.lease == kNoEntry ? pool_.free(slot) : blocks_.table.release(hold.lease);
+    if (hold.is_for_pin) {
+      blocks_.pin_room.add(slot, hold.length);
+    } else {
+      hold.lease == kNoEntry ? pool_.free(slot) : blocks_.table.release(hold.lease);
+    }
     at = holds_.erase(at);
   }
   if (holds_.empty()) segment_.tail().num_needs.fetch_sub(1);

@@ -73,6 +73,7 @@ class WarmRestart {
     std::vector<uint64_t> locks;
     // If the slot contains a restored block, we lease that block so that the slot cannot be freed.
     EntryRef lease = kNoEntry;
+    bool is_for_pin = false;  // If set, the slot passes to the PinRoom at the end of the hold.
   };
   enum class Fate : uint8_t { kCommit, kDrop, kDropForSsd };
   uint64_t settle(Fate fate);

@@ -204,7 +204,9 @@ def put_new(store, count, block_bytes):
 
 def pin_new(cluster, node, count, block_bytes):
     with sized_store(cluster, node, block_bytes, "pinned") as store:
-        assert store.pin(put_new(store, count, block_bytes), keep=True) == count
+        keys = put_new(store, count, block_bytes)
+        assert store.pin(keys, keep=True) == count
+    return keys
 
 
 def restart_without_a_master(cluster, node):
@@ -355,6 +357,24 @@ def test_puts_under_way_take_no_room_from_the_pins_of_a_pool_that_expires(cluste
         store.audit()
 
 
+def test_the_room_that_an_old_clients_views_held_goes_to_their_pins(cluster):
+    node = cluster.node("", ssd=True, kept=True, keep_pool_s=0.5)
+    keys = pin_new(cluster, node, 14, MIB)
+    with cluster.store(node.address, "pinned", MIB, token=SECRET, transport="shm") as old:
+        with old.match_prefix(keys[:4]) as hit:
+            assert len(hit.views()) == 4
+            restart_without_a_master(cluster, node)
+            until(lambda: "blocks are dropped" in node.log())
+        del hit
+    with sized_store(cluster, node, MIB) as store, ExitStack() as hits:
+        until(lambda: store.usage().held_bytes == 0)
+        for _ in range(4):
+            hits.enter_context(store.match_prefix(put_new(store, 1, MIB)))
+        cluster.masters[0].start()
+        cluster.wait_for(node)
+        assert store.usage().pinned_blocks == 14
+
+
 @pytest.mark.parametrize("ways", [["ssd"], ["kept"], ["ssd", "kept"]], ids="+".join)
 def test_pins_that_are_yet_to_be_restored_count_toward_the_pin_fraction(cluster, ways):
     node = cluster.node("a", pin_fraction=0.25, **dict.fromkeys(ways, True))
@@ -391,10 +411,12 @@ def test_pins_beyond_a_lower_pin_fraction_get_no_room(cluster):
 
 def test_the_room_of_pins_that_were_removed_meanwhile_is_freed(cluster):
     node = cluster.node("a", ssd=True)
-    pin_new(cluster, node, 8, MIB)
+    keys = pin_new(cluster, node, 8, MIB)
     restart_without_a_master(cluster, node)
     with sized_store(cluster, node, MIB, "pinned") as store:
         assert store.usage().slots == 8
+        assert store.remove(keys[:2]) == 2
+        until(lambda: store.usage().slots == 6)
         store.audit()
     assert node.stop() == 0
     cluster.masters[0].start()
