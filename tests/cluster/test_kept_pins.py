@@ -337,9 +337,10 @@ def test_a_pool_that_is_full_of_pins_of_many_sizes_gets_all_back(cluster, seed):
 def test_puts_under_way_take_no_room_from_the_pins_of_a_pool_that_expires(cluster):
     node = cluster.node("a", ssd=True, kept=True)
     assert node.stop() == 0
-    node._options |= {"dram": 64 * MIB, "ssd_capacity": "256MiB", "keep_pool_s": 1}
+    node._options |= {"dram": 64 * MIB, "ssd_capacity": "256MiB"}
     cluster.start(node)
     pin_new(cluster, node, 12_000, 4096)
+    node._options["keep_pool_s"] = 1
     restart_without_a_master(cluster, node)
 
     def write(_):
@@ -358,8 +359,9 @@ def test_puts_under_way_take_no_room_from_the_pins_of_a_pool_that_expires(cluste
 
 
 def test_the_room_that_an_old_clients_views_held_goes_to_their_pins(cluster):
-    node = cluster.node("", ssd=True, kept=True, keep_pool_s=0.5)
+    node = cluster.node("", ssd=True, kept=True)
     keys = pin_new(cluster, node, 14, MIB)
+    node._options["keep_pool_s"] = 0.5
     with cluster.store(node.address, "pinned", MIB, token=SECRET, transport="shm") as old:
         with old.match_prefix(keys[:4]) as hit:
             assert len(hit.views()) == 4
