@@ -50,13 +50,13 @@ def test_many_prompts_spread_and_none_waits_for_another(router: str, stream: boo
         ]
         while sum(engine.served for engine in engines) < 150:
             await asyncio.sleep(0.01)
-        # The queues are estimated by the clock, so a busy machine skews the shares.
-        assert min(engine.served for engine in engines) > 10
+        assert min(engine.served for engine in engines) > 60
         for engine in engines:
             engine.gate.set()
         assert [status for status, _ in await asyncio.gather(*asked)] == [200] * 150
 
-    run(test, router=router)
+    # The queues are estimated by the clock, and would seem to drain if the prompts came slowly.
+    run(test, router=router, clock=lambda: 0.0)
 
 
 @pytest.mark.parametrize("broken", ["refuses", "cuts", "hangs", "regrets"])
